@@ -194,7 +194,7 @@ def build_hostile_payload(kind: str, count: int) -> bytes:
 HOSTILE_KINDS = pytest.mark.parametrize("kind", ["constants", "numbers", "substrings", "quotes"])
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.timeout(HANG_TIMEOUT_S)
 @HOSTILE_KINDS
 def test_hostile_repr_does_not_hang_the_reader(kind: str) -> None:

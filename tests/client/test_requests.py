@@ -296,6 +296,7 @@ def test_every_call_raises_closed_after_the_client_is_closed(recwarn: pytest.War
     assert not [one for one in recwarn if "never awaited" in str(one.message)]
 
 
+@pytest.mark.slow
 def test_unresolvable_endpoints_and_invalid_client_options_raise_clear_errors() -> None:
     with Client("nobody.invalid:6355", rpc_timeout=0.9) as client:
         for invoke in (

@@ -32,6 +32,7 @@ def taken(packed: bytes) -> bytes:
     return message.unpack() if isinstance(message, CompressedMessage) else message
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("pack", [gzip.compress, zlib.compress])
 def test_compressed_messages_of_all_sizes_are_decompressed_intact(pack: Callable[[bytes], bytes]) -> None:
     mixed = bytes(random.Random(7).choices(b"packs well", k=MAX_BYTES))

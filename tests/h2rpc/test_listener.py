@@ -54,7 +54,7 @@ from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, server_context
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 ECHO = request(b"/test.Service/Echo")
 IGNORE = request(b"/test.Service/Ignore")

@@ -186,6 +186,7 @@ def handle(name): globals()[name]()
 """
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("folder", ["shop", "site-packages/shop"])
 @pytest.mark.parametrize(
     "name", ["plain", "recursion", "cause", "context", "chain", "group", "long_line", "many_lines"]

@@ -133,6 +133,7 @@ async def test_usable_certificate_expires_with_the_first_link_of_its_chain(
     assert await can_forward_call(files)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(("chain", "cas", "explanation"), UNUSABLE.values(), ids=UNUSABLE)
 async def test_unusable_certificate_is_reported_once_when_it_is_loaded(
     tmp_path: Path, chain: Sequence[Issued], cas: Sequence[Issued], explanation: str

@@ -8,7 +8,7 @@ import pytest
 
 from tests.sql.corpus import Corpus
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 CORPUS = Path(__file__).resolve().parents[1] / "corpus"
 REJECTED = frozenset({"q211"})

@@ -29,7 +29,7 @@ from z4sql.tasks.tables.namespaces import NamespaceSettings, SettingsChange, mer
 from z4sql.tasks.tables.requests import WINDOW_US
 from z4sql.tasks.transitions.configuration import settings_outcome
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 text = st.text(st.characters(exclude_categories=("Cs",)), max_size=8)
 tasks = st.builds(

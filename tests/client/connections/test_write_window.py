@@ -71,7 +71,7 @@ def test_backlog_is_sent_in_order_and_is_not_resent(simulate: Callable[[Scenario
     simulate(scenario)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_steady_overload_rejects_the_excess_without_sending_it(simulate: Callable[[Scenario], None]) -> None:
     async def scenario(peers: Peers) -> None:
         peers.write_s = 0.005

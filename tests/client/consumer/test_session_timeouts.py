@@ -45,6 +45,7 @@ async def measure_release_s(world: DeliveryWorld) -> float:
     return world.loop.time() - started_s
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("last_contact", ["delivery", "ping", "reconnection"])
 @pytest.mark.parametrize("fault", ["reset", "silence", "failover"])
 def test_consumer_survives_an_outage_but_gives_up_its_task_before_a_rival_receives_it(

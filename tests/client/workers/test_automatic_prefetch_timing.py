@@ -29,8 +29,6 @@ from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import ChangeKind
 
-pytestmark = pytest.mark.system
-
 CONCURRENCY = 10
 COMMIT_S = 0.01
 SHORT_S = 0.005
@@ -153,6 +151,7 @@ async def fill_slots_with_slow_tasks(world: DeliveryWorld) -> VirtualWorker:
     return worker
 
 
+@pytest.mark.slow
 def test_backlog_of_short_tasks_drains_faster_than_without_prefetching(tmp_path: Path) -> None:
     durations_s = []
 
@@ -248,6 +247,7 @@ def test_worker_that_stalls_while_it_replaces_its_stream_keeps_its_leases(
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("slow_count", [CONCURRENCY + 1, 300])
 @pytest.mark.parametrize("has_failover", [False, True])
 def test_slow_tasks_after_short_ones_reach_an_idle_worker_within_a_second(
@@ -278,6 +278,7 @@ def test_slow_tasks_after_short_ones_reach_an_idle_worker_within_a_second(
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("worker_count", [1, 3])
 def test_steady_mix_does_not_return_a_task_repeatedly(tmp_path: Path, worker_count: int) -> None:
     async def scenario(world: DeliveryWorld) -> None:
@@ -308,6 +309,7 @@ def test_prefetching_resumes_when_tasks_are_short_again(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("run_s", [SHORT_S, 0.045, 0.26, 0.47, SLOW_S])
 def test_no_task_starts_later_than_half_a_second_after_a_pause(tmp_path: Path, run_s: float) -> None:
     async def scenario(world: DeliveryWorld) -> None:

@@ -16,8 +16,6 @@ from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.sources.store_scan import TaskSource
 
-pytestmark = pytest.mark.system
-
 OVERFLOW = "select 9223372036854770000 + range as n from range({rows})"
 
 

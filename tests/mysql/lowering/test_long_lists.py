@@ -15,8 +15,6 @@ from z4sql.mysql.errors import SqlError
 from z4sql.mysql.statements.frontend import Front
 from z4sql.sql.executor.constants import Evaluation
 
-pytestmark = pytest.mark.system
-
 BOUND = "namespace = 'other' AND deliver_at >= '2022-04-16' AND deliver_at < '2022-04-17'"
 ZONES = ("Europe/Berlin", "Asia/Tokyo", "America/New_York", "Australia/Sydney")
 CHAIN = 9
@@ -35,6 +33,7 @@ async def rows(front: Front, sql: str) -> list[list[str | int | None]]:
     return found[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "inside"),
     [

@@ -18,7 +18,7 @@ from z4sql.mysql.values.signatures import SIGNATURES
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.executor.task_lowering import TaskLowering
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 CALLS = [
     f"{each.name}({', '.join(['1'] * at + ['{}'] + ['1'] * (least - at - 1))})"

@@ -16,8 +16,6 @@ from z4sql.mysql.errors import Unsupported
 from z4sql.sql.executor.executor import QueryService
 from z4sql.tasks.formats.model import NewTask
 
-pytestmark = pytest.mark.system
-
 
 @pytest.fixture(scope="module")
 def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueryService]:

@@ -14,8 +14,6 @@ from z4sql.mysql.errors import SqlError
 from z4sql.mysql.parser.grammar import MAX_NESTING, parse
 from z4sql.mysql.parser.tokens import MAX_TEXT_BYTES
 
-pytestmark = pytest.mark.system
-
 
 async def test_double_minus_is_a_comment_only_before_whitespace() -> None:
     driver = FrontDriver()
@@ -89,6 +87,7 @@ async def test_nesting_below_the_limit_is_accepted() -> None:
     assert await driver.outcome("SELECT " + "(" * depth + "id" + ")" * depth + " FROM tasks") == "runner"
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "sql",
     [
@@ -140,6 +139,7 @@ async def test_long_lists_are_accepted() -> None:
     assert await FrontDriver().outcome(f"SELECT id FROM tasks WHERE {chain}") == "runner"
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("sql", "code"),
     [
@@ -164,6 +164,7 @@ async def test_oversized_statement_is_rejected() -> None:
     assert (await FrontDriver().error("SELECT '" + "x" * MAX_TEXT_BYTES + "'")).code == 1153
 
 
+@pytest.mark.slow
 async def test_mutated_statements_raise_only_sql_errors() -> None:
     """Parsing a randomly mutated statement raises no exception other than `SqlError`."""
     chance = random.Random(7)

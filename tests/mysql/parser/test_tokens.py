@@ -78,7 +78,7 @@ HOSTILE = [
 """Inputs that are designed to cause backtracking, each as a prefix and a unit that is repeated."""
 
 
-@pytest.mark.system
+@pytest.mark.slow_after(1)
 @pytest.mark.timeout(HANG_TIMEOUT_S)
 @pytest.mark.parametrize(("prefix", "unit"), HOSTILE)
 def test_pathological_input_of_the_maximum_size_does_not_hang_the_tokenizer(prefix: str, unit: str) -> None:

@@ -7,8 +7,6 @@ import pytest
 from tests.mysql.front_driver import FrontDriver
 from tests.mysql.statements.client_statements import STATEMENTS
 
-pytestmark = pytest.mark.system
-
 
 @pytest.mark.parametrize(("sql", "expected"), STATEMENTS, ids=[sql[:60] for sql, _ in STATEMENTS])
 async def test_tool_statement_gets_the_expected_kind_of_response(sql: str, expected: str) -> None:

@@ -10,8 +10,6 @@ from z4sql.mysql.errors import SqlError
 from z4sql.mysql.statements.prepared import MAX_TOTAL_TEXT_BYTES
 from z4sql.mysql.statements.session import MAX_STATEMENTS
 
-pytestmark = pytest.mark.system
-
 
 async def test_execute_binds_user_variables_to_a_named_statement() -> None:
     driver = FrontDriver()
@@ -177,6 +175,7 @@ async def test_total_length_of_named_statements_is_limited() -> None:
     await driver.run("PREPARE another FROM @text")
 
 
+@pytest.mark.slow
 async def test_long_prepared_statement_does_not_retain_its_tokens() -> None:
     driver = FrontDriver()
     many = ", ".join(["'a'"] * 20_000)

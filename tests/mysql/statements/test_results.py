@@ -20,8 +20,6 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 
-pytestmark = pytest.mark.system
-
 DAY = us("2022-04-16")
 BOUND = "namespace = 'mail' AND deliver_at >= '2022-04-16' AND deliver_at < '2022-04-17'"
 
@@ -158,6 +156,7 @@ HOSTILE = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sql", HOSTILE.values(), ids=HOSTILE)
 async def test_expensive_statement_does_not_block_other_connections(
     front: Front, session: Session, sql: str

@@ -88,6 +88,7 @@ async def test_create_table_has_the_layout_of_mysql() -> None:
     assert lines[-1].startswith(") ENGINE=InnoDB DEFAULT CHARSET=utf8mb4")
 
 
+@pytest.mark.slow
 async def test_sqlalchemy_understands_create_table() -> None:
     mysql = pytest.importorskip("sqlalchemy.dialects.mysql.reflection")
     base = pytest.importorskip("sqlalchemy.dialects.mysql.base")

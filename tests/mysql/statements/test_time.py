@@ -9,7 +9,7 @@ import pytest
 from tests.mysql.front_driver import FrontDriver
 from z4sql.mysql.errors import TimedOut
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 LONG = "SELECT 1 IN (" + ", ".join(["1"] * 20_000) + ")"
 

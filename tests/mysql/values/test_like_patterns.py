@@ -19,6 +19,7 @@ def list_strings(*symbols: str) -> list[str]:
     return ["".join(chosen) for length in range(6) for chosen in product(symbols, repeat=length)]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("comparisons", [1, 4, 100])
 def test_all_short_patterns_match_as_in_sqlite(comparisons: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(like_patterns, "_COMPARISONS_PER_STEP", comparisons)
@@ -31,6 +32,7 @@ def test_all_short_patterns_match_as_in_sqlite(comparisons: int, monkeypatch: py
                 assert compiled.matches(text) == expected, (pattern, text)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("unit", ["a_", "_a"])
 def test_long_pattern_is_matched_in_short_steps(unit: str) -> None:
     """A step holds the GIL. If its cost were quadratic, these steps would take most of an hour."""

@@ -25,8 +25,6 @@ from z4sql.mysql.wire.packets import ColumnType, PacketReader
 from z4sql.mysql.wire.prepared import ParameterType, read_parameters
 from z4sql.sql.executor.executor import QueryService
 
-pytestmark = pytest.mark.system
-
 
 async def alive(port: int) -> None:
     async with raw(port) as client:
@@ -87,6 +85,7 @@ async def test_half_open_connections_do_not_block_a_login() -> None:
                 attacker.writer.close()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("rows", ["rows 100000", "every kind"])
 async def test_connection_reset_during_rows_leaks_no_session_or_result(rows: str) -> None:
     async with serving() as (port, front):
@@ -160,6 +159,7 @@ async def measure_growth(
     return (read_meter() - middle) / (middle - start)
 
 
+@pytest.mark.slow
 async def test_placeholders_are_counted_in_linear_time_and_not_in_comments() -> None:
     driver = FrontDriver()
     for sql in (
@@ -173,6 +173,7 @@ async def test_placeholders_are_counted_in_linear_time_and_not_in_comments() -> 
         assert await measure_growth(prepare_placeholders, 200, lambda: lines[0]) < 9
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("operator", ["IN", "NOT IN"])
 async def test_a_long_list_of_ids_is_planned_in_linear_time(service: QueryService, operator: str) -> None:
     with count_lines(in_new_threads=True) as lines:

@@ -27,8 +27,6 @@ from z4sql.mysql.statements.prepared import MAX_TOTAL_TEXT_BYTES
 from z4sql.mysql.wire.server import WireServer
 from z4sql.mysql.wire.stream import WireSettings
 
-pytestmark = pytest.mark.system
-
 AUTOCOMMIT, CURSOR, LAST = 2, 0x40, 0x80
 NAMES = ("nothing", "leased", "attempts", "sequence", "price", "score", "name")
 
@@ -162,6 +160,7 @@ async def test_prepare_describes_parameters_and_columns(end: int) -> None:
         assert (await client.round_trip(b"\x0e"))[0] == 0
 
 
+@pytest.mark.slow_after(1)
 @both_ends
 @pytest.mark.parametrize("size", [1, 7, 100, 299, 300, 301, 1000])
 async def test_cursor_returns_exactly_the_requested_rows(end: int, size: int) -> None:
@@ -418,6 +417,7 @@ async def test_a_client_that_never_reads_is_dropped_at_the_write_deadline() -> N
         assert front.batches_produced < 5000
 
 
+@pytest.mark.slow
 async def test_killing_a_slow_reader_preserves_packet_sequence() -> None:
     async with serving() as (port, front), raw(port) as client:
         greeting = await client.log_in()
@@ -489,6 +489,7 @@ async def test_shutdown_closes_idle_clients_first_and_busy_ones_after_the_grace_
         await asyncio.open_connection("127.0.0.1", port)
 
 
+@pytest.mark.slow
 async def test_shutdown_lets_a_running_command_finish_within_the_grace_period() -> None:
     front = FixedFront()
     server = WireServer(front, None, WireSettings(), front.connections)

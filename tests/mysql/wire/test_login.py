@@ -33,8 +33,6 @@ from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 from z4sql.access.users import User, UserRole
 from z4sql.mysql.wire.stream import READ_BUFFER_BYTES, WatchedProtocol, WireSettings
 
-pytestmark = pytest.mark.system
-
 USERS = {"ann": reader("ann", "old", "new")}.get
 
 
@@ -169,6 +167,7 @@ async def test_malformed_login_gets_an_error_and_is_disconnected(packet: bytes) 
         await alive(port)
 
 
+@pytest.mark.slow
 async def test_two_thousand_random_logins_leave_the_server_alive() -> None:
     random_source = random.Random(20260101)
     template = login(
@@ -344,6 +343,7 @@ class TlsClient:
 SSL_REQUEST = struct.pack("<I", 32 | 1 << 24) + struct.pack("<IIB23x", PLAIN | SSL, 1 << 24, 255)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("coalesced", [True, False])
 async def test_tls_hello_may_share_a_segment_with_the_ssl_request(
     tls: ssl.SSLContext, coalesced: bool
@@ -369,6 +369,7 @@ async def test_tls_hello_may_share_a_segment_with_the_ssl_request(
                 assert "_z4_ssl_cipher" in front.sessions[greeting.connection_id].attributes
 
 
+@pytest.mark.system
 async def test_unfinished_logins_have_a_lower_limit_when_tls_is_offered(tls: ssl.SSLContext) -> None:
     settings = WireSettings(tls=tls, max_tls_logins=2, login_timeout_s=UNREACHED_TIMEOUT_S)
     async with serving(settings=settings) as (port, _), raw(port) as known:
@@ -393,6 +394,7 @@ async def test_client_that_sends_much_data_while_its_login_waits_is_disconnected
     writer.close()
 
 
+@pytest.mark.system
 def test_failed_logins_are_freed_without_the_garbage_collector(tls: ssl.SSLContext) -> None:
     async def connect_and_leave() -> None:
         async with serving(settings=WireSettings(tls=tls)) as (port, front):
@@ -414,6 +416,7 @@ def test_failed_logins_are_freed_without_the_garbage_collector(tls: ssl.SSLConte
     assert not [item for item in garbage if isinstance(item, ssl.SSLObject) and item.server_side]
 
 
+@pytest.mark.system
 async def test_plaintext_after_the_ssl_request_is_not_accepted_as_a_login(tls: ssl.SSLContext) -> None:
     async with serving(settings=WireSettings(tls=tls)) as (port, front), raw(port) as client:
         await client.greeting()
@@ -425,6 +428,7 @@ async def test_plaintext_after_the_ssl_request_is_not_accepted_as_a_login(tls: s
         assert front.sessions == {} and front.executed == []
 
 
+@pytest.mark.system
 async def test_plaintext_login_is_rejected_when_tls_is_required(tls: ssl.SSLContext) -> None:
     async with (
         serving(settings=WireSettings(tls=tls, tls_required=True)) as (port, front),

@@ -26,6 +26,7 @@ class Total(Parent):
         return self.table.get(data) or b""
 
 
+@pytest.mark.slow
 async def test_closed_shard_rejects_proposals_from_every_host(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as hosts:
         buses = [Bus(host, closed=(ShardId(1),)) for host in hosts]
@@ -35,6 +36,7 @@ async def test_closed_shard_rejects_proposals_from_every_host(tmp_path: Path) ->
         assert await total(hosts[1], ShardId(1)) is None
 
 
+@pytest.mark.slow
 async def test_every_host_can_propose_to_and_query_every_shard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -65,6 +67,7 @@ async def test_every_host_can_propose_to_and_query_every_shard(
             await buses[0].propose(ShardId(9), b"1", 0.3)
 
 
+@pytest.mark.slow
 async def test_other_members_are_tried_when_a_redirect_is_out_of_date(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,7 +23,7 @@ from tests.raftcore.host.led_host import FIRST, call_leader, is_leader, names
 from tests.raftcore.host.parent_shard import CHILD, create_reconciler, host_at, join
 from tests.waiting import until
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 KEYS = 8
 

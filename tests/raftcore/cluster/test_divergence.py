@@ -12,7 +12,7 @@ from raftcore.cluster.divergence import DivergenceMonitor
 from tests.raftcore.host.parent_shard import CHILD, cluster, create, hand_over, total
 from tests.waiting import HANG_TIMEOUT_S, until
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 
 async def test_each_difference_is_reported_only_after_it_has_lasted_a_minute(

@@ -61,6 +61,7 @@ def test_all_replicas_of_a_deleted_shard_are_strays() -> None:
     assert (found.leaders, found.strays) == ({}, {SHARD: {"a": NodeId(1)}})
 
 
+@pytest.mark.slow
 async def test_step_is_rejected_when_the_membership_has_changed_since_planning(tmp_path) -> None:
     async with cluster(tmp_path, 3) as hosts:
         remote = {host: RemoteHosts(host) for host in hosts}

@@ -41,7 +41,7 @@ from tests.raftcore.host.parent_shard import (
 )
 from tests.waiting import HANG_TIMEOUT_S, until
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 
 @asynccontextmanager

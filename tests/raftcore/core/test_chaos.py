@@ -168,6 +168,7 @@ class ChaoticCoreGroup(CoreGroup):
         self.check()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", sampled(range(40), 15))
 def test_cluster_is_safe_under_faults_and_converges_afterward(seed: int) -> None:
     run(seed)

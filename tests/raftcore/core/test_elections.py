@@ -323,6 +323,7 @@ def start_mixed_cluster(old_ids: set[int], seed: int) -> CoreGroup:
     return cluster
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("old_ids", [set(), {2}], ids=str)
 def test_leader_with_the_default_timeout_survives_a_pause_of_800_ms(old_ids: set[int]) -> None:
     for seed in range(10):
@@ -335,6 +336,7 @@ def test_leader_with_the_default_timeout_survives_a_pause_of_800_ms(old_ids: set
         assert cluster.leader.core.state.term == term, f"seed {seed}"
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("old_ids", [{1}, {2}, {1, 2}, {2, 3}], ids=str)
 def test_cluster_with_old_and_new_default_timeouts_is_stable_and_fails_over(old_ids: set[int]) -> None:
     for seed in range(10):

@@ -33,8 +33,6 @@ from raftcore.core.types import (
     SnapshotMeta,
 )
 
-pytestmark = pytest.mark.system
-
 ids = st.integers(1, 12).map(NodeId)
 matches = st.dictionaries(ids, st.integers(0, 50))
 
@@ -55,6 +53,7 @@ def reached(voters: frozenset[NodeId], match: dict[NodeId, int], index: int) -> 
     return 2 * sum(match.get(voter, 0) >= index for voter in voters) > len(voters)
 
 
+@pytest.mark.slow
 @given(memberships(), matches)
 def test_commit_index_is_the_highest_index_on_both_majorities(
     membership: Membership, match: dict[NodeId, int]
@@ -65,6 +64,7 @@ def test_commit_index_is_the_highest_index_on_both_majorities(
     assert not all(reached(group, match, index + 1) for group in groups)
 
 
+@pytest.mark.slow
 @given(memberships(), matches)
 def test_learners_and_non_members_do_not_affect_the_commit_index(
     membership: Membership, match: dict[NodeId, int]
@@ -74,6 +74,7 @@ def test_learners_and_non_members_do_not_affect_the_commit_index(
     assert committed_index(membership, match) == committed_index(membership, only_voters)
 
 
+@pytest.mark.slow
 @given(memberships(), st.dictionaries(ids, st.booleans()))
 def test_election_is_won_with_both_majorities_and_lost_when_one_is_impossible(
     membership: Membership, votes: dict[NodeId, bool]
@@ -85,6 +86,7 @@ def test_election_is_won_with_both_majorities_and_lost_when_one_is_impossible(
     assert vote_result(membership, votes) is expected
 
 
+@pytest.mark.slow
 @given(memberships())
 def test_membership_encoding_round_trips(membership: Membership) -> None:
     assert decode_membership(encode_membership(membership)) == membership
@@ -99,6 +101,7 @@ changes = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(memberships(joint=False), st.lists(changes, max_size=5))
 def test_any_sequence_of_changes_preserves_membership_invariants(
     base: Membership, chain: list[ConfigChange]

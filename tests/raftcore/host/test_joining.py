@@ -22,7 +22,7 @@ from tests.raftcore.host.led_host import call_leader, caught_up, is_leader, name
 from tests.raftcore.host.parent_shard import Policy
 from tests.waiting import until
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from raftcore.transport.base import HostInfo
 from tests.raftcore.host.joining_world import run
 from tests.samples import first_seed
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 SEEDS = int(os.environ.get("JOIN_SEEDS", "60"))
 

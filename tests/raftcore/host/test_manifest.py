@@ -13,8 +13,6 @@ from raftcore.core.errors import BadFrame
 from raftcore.host.snapshots import Manifest, checksum
 from raftcore.transport.snapshot_stream import decode_chunk, encode_chunk
 
-pytestmark = pytest.mark.system
-
 
 def test_manifest_lists_every_file_with_size_and_checksum(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"x" * 3_000_000)

@@ -38,7 +38,7 @@ from tests.raftcore.host.parent_shard import (
 )
 from tests.waiting import HANG_TIMEOUT_S, until
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 
 async def test_all_members_get_a_working_replica_of_a_new_shard(tmp_path: Path) -> None:

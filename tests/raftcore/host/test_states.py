@@ -25,6 +25,7 @@ def exchange(one: Path, other: Path) -> None:
             state.rename(target / state.name)
 
 
+@pytest.mark.slow
 async def test_hosts_with_swapped_state_directories_fail_to_start_and_keep_the_data(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as hosts:
         await add_up_to(4, hosts, FIRST)
@@ -59,6 +60,7 @@ async def test_host_with_state_but_no_log_does_not_form_a_cluster(tmp_path: Path
     assert state.exists()
 
 
+@pytest.mark.slow
 async def test_old_state_of_a_removed_host_is_deleted_when_it_is_added_again(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, last_core=FAILOVER) as hosts:
         former = hosts[1].status().node

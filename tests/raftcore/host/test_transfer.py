@@ -75,7 +75,7 @@ DEPARTURES: dict[str, Callable[[Host], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("departure", DEPARTURES)
 async def test_every_voluntary_departure_is_prepared(tmp_path: Path, departure: str) -> None:
     async with cluster(tmp_path, 2) as (leader, _):
@@ -84,7 +84,7 @@ async def test_every_voluntary_departure_is_prepared(tmp_path: Path, departure: 
         assert handover.results[0] == b"1"
 
 
-@pytest.mark.system
+@pytest.mark.slow
 async def test_stalled_voter_is_not_chosen_as_the_successor(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as (leader, _, healthy):
         leader.set_handover(handover := RecordingHandover(leader))

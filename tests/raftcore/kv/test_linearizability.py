@@ -11,8 +11,6 @@ from hypothesis import strategies as st
 from raftcore.sim.linearizability import CallKind, Operation, Undecided, check
 from tests.samples import examples
 
-pytestmark = pytest.mark.system
-
 
 def write(value: object, invoked_at: float, returned_at: float | None, process: str = "w") -> Operation:
     return Operation(process, CallKind.WRITE, "x", value, invoked_at, returned_at)
@@ -111,6 +109,7 @@ def test_long_history_with_unknown_writes_needs_few_steps() -> None:
     assert check(history, max_steps=10_000) is None
 
 
+@pytest.mark.slow
 def test_many_concurrent_register_calls_are_decided_without_search() -> None:
     """The checker decides a history of many concurrent reads and writes of one key without searching.
 
@@ -226,6 +225,7 @@ def registers(draw: st.DrawFn) -> list[Operation]:
     return operations
 
 
+@pytest.mark.slow
 @examples(600)
 @given(registers())
 def test_register_zone_check_agrees_with_the_search(history: list[Operation]) -> None:

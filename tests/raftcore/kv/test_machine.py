@@ -21,8 +21,6 @@ from raftcore.storage.tables import MemoryTable, RocksTable
 from tests.raftcore.kv.driver import Batch, Command, Delete, Driver, EndLease, Lease, Set, Sweep
 from tests.samples import examples
 
-pytestmark = pytest.mark.system
-
 TABLES = {"memory": MemoryTable, "rocksdb": RocksTable}
 BOUNDS = HistoryBounds(requests=3, changes=5, changes_bytes=200)
 

@@ -12,8 +12,6 @@ from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.storage.tables import RocksTable
 from tests.raftcore.kv.driver import Batch, Command, Delete, Driver, EndLease, Lease, Set, Sweep
 
-pytestmark = pytest.mark.system
-
 NAMES = [b"a", b"a.1", b"a.2", b"a.3", b"ab", b"b.1", b"b.2"]
 PREFIXES = [b"", b"a", b"a.", b"b."]
 
@@ -29,6 +27,7 @@ def add_up(sizes: dict[bytes, int], prefix: bytes) -> tuple[int, int]:
     return len(covered), sum(covered)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_write_is_rejected_only_if_it_grows_beyond_a_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int

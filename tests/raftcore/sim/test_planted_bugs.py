@@ -44,8 +44,6 @@ from raftcore.storage import watermark
 from tests.raftcore.sim.leader_worlds import LeadersArePaused, LeadersChangeMembers
 from tests.samples import sampled
 
-pytestmark = pytest.mark.system
-
 SEEDS = 120
 
 
@@ -522,6 +520,7 @@ PLANTED = [
 ]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "planted", sampled(PLANTED, 10, pytest.mark.scenario), ids=lambda planted: planted.name.replace(" ", "-")
 )
@@ -539,6 +538,7 @@ def test_planted_bug_is_caught(planted: Planted, monkeypatch: pytest.MonkeyPatch
     pytest.fail(f"{SEEDS} seeds did not notice: {planted.name}")
 
 
+@pytest.mark.slow
 def test_shrinking_reduces_the_faults_of_a_failing_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     truncate_without_a_conflict(monkeypatch)
     for seed in range(1, SEEDS):

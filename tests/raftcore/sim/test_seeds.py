@@ -14,12 +14,11 @@ from tests.raftcore.sim.leader_worlds import CommandsPileUp, LeadersArePaused, L
 from tests.samples import first_seed, repeats
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = pytest.mark.system
-
 SEEDS = repeats(50)
 CHUNK = 10
 
 
+@pytest.mark.slow
 @pytest.mark.randomized
 @pytest.mark.parametrize("first", range(first_seed(), first_seed() + SEEDS, CHUNK))
 def test_every_seed_is_safe_and_converges(first: int) -> None:
@@ -27,6 +26,7 @@ def test_every_seed_is_safe_and_converges(first: int) -> None:
         World(seed).run()
 
 
+@pytest.mark.slow
 def test_liveness_deadline_allows_time_for_queued_commands(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -40,6 +40,7 @@ def test_liveness_deadline_allows_time_for_queued_commands(
         CommandsPileUp(3, duration_us=1_400_000).run()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_resumed_leader_serves_no_stale_reads(seed: int) -> None:
     assert LeadersArePaused(seed, duration_us=2_000_000).run().read_count > 20
@@ -56,6 +57,7 @@ def test_every_seed_enables_membership_changes_and_compaction() -> None:
         assert faults.membership_interval_us and faults.compaction_interval_us, f"seed {seed}: {faults}"
 
 
+@pytest.mark.slow
 def test_simulations_exercise_many_kinds_of_event() -> None:
     summaries = [World(seed, duration_us=3_000_000).run() for seed in range(1, 31)]
 
@@ -80,6 +82,7 @@ def test_same_seed_gives_the_same_trace(seed: int) -> None:
     assert once() == once()
 
 
+@pytest.mark.system
 def test_trace_is_independent_of_the_hash_seed() -> None:
     """A simulation produces the same trace regardless of the interpreter's hash seed."""
     command = [sys.executable, "-m", "raftcore.sim", "--seed", "5", "--duration-ms", "1000"]
@@ -98,6 +101,7 @@ def test_trace_is_independent_of_the_hash_seed() -> None:
     assert "trace_hash" in outputs[0]
 
 
+@pytest.mark.system
 def test_parallel_run_reports_each_seed_and_the_next_one_to_try() -> None:
     command = [sys.executable, "-m", "raftcore.sim", "--first", "7", "--seeds", "4", "--jobs", "2"]
     run = subprocess.run(
@@ -108,6 +112,7 @@ def test_parallel_run_reports_each_seed_and_the_next_one_to_try() -> None:
     assert lines[-1] == "4 seeds passed, failed: none; continue with --first 11"
 
 
+@pytest.mark.system
 def test_run_with_a_time_limit_stops_and_reports_the_next_seed() -> None:
     command = [sys.executable, "-m", "raftcore.sim", "--first", "7", "--jobs", "2", "--duration-ms", "300"]
     run = subprocess.run([*command, "--time-limit-s", "1e-9"], capture_output=True, text=True, check=True)

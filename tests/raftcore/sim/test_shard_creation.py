@@ -83,6 +83,7 @@ def forget_the_replica(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(sim_shard_creation, "is_due", is_due)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [1, 9])
 @pytest.mark.long_after(1)
 def test_shard_is_created_despite_random_faults(first: int) -> None:
@@ -97,7 +98,7 @@ def test_isolated_host_creates_its_replica_from_a_snapshot() -> None:
     assert world.child is not None and len(world.child.hosts) == 3
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "world", "first", "description"),
     [

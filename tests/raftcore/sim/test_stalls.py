@@ -134,6 +134,7 @@ def test_stalled_follower_passes_on_a_log_that_no_other_voter_has() -> None:
     assert cluster.write_for(_TAKEOVER_US) > 10
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("sync_us", [STALL_TIMEOUT_US // 2, STALL_TIMEOUT_US, 2 * STALL_TIMEOUT_US])
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_equally_slow_disks_cause_no_election(sync_us: int, seed: int) -> None:

@@ -34,6 +34,7 @@ def most_memory_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("method", ["Hello", "Join", "SnapshotManifest", "SnapshotPulled"])
 async def test_large_request_from_outside_the_cluster_is_not_buffered(method: str) -> None:
     async with station("c", "peer1") as (_, here, address), dialled(address) as channel:

@@ -14,8 +14,6 @@ from tests.tasks.task_log import opened
 from z4sql.tasks.formats.keys import AT_TIME, DUE, SUFFIX_BYTES, TIME_BYTES
 from z4sql.tasks.machine import TaskMachine
 
-pytestmark = pytest.mark.system
-
 ENTRIES = 80
 
 

@@ -43,8 +43,6 @@ from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.transitions.leasing import lease_outcome
 
-pytestmark = pytest.mark.system
-
 MS, SECOND = 1_000, 1_000_000
 HOUR, DAY = 3_600 * SECOND, 86_400 * SECOND
 START_US = 1_700_000_000 * SECOND
@@ -630,14 +628,17 @@ async def play_all(directory: Path, count: int, kind: type[History] = History, p
             await history.play()
 
 
+@pytest.mark.slow
 def test_wrong_clocks_make_no_task_early_or_late(tmp_path: Path) -> None:
     asyncio.run(play_all(tmp_path, HISTORIES))
 
 
+@pytest.mark.slow
 def test_minority_of_clocks_that_jump_or_drift_makes_nothing_early_or_late(tmp_path: Path) -> None:
     asyncio.run(play_all(tmp_path, HISTORIES // 6, MinorityHistory))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("rate_ppm", "leader"), [(CHRONY_PPM, 0), (-CHRONY_PPM, 0), (2_000, 0), (CHRONY_PPM, 1)]
 )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from tests.server.delivery.attempts import LEASE_S, Stream, fail, play, read
 from tests.server.delivery.world import DeliveryWorld
 from z4sql.proto.fields import MAX_LOG_BYTES, MAX_TRACEBACK_BYTES, Extra
@@ -69,6 +71,7 @@ def test_largest_failures_leave_space_for_other_fields(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_timeouts_and_lost_workers_are_failures(tmp_path: Path) -> None:
     async def scenario(world: DeliveryWorld) -> None:
         await world.create([NewTask("n")])

@@ -53,6 +53,7 @@ class Index:
         self.live = (self.live - gone) | added
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", sampled(range(30), 10))
 @pytest.mark.long_after(3)
 def test_next_due_time_is_never_later_than_first_task(tmp_path: Path, seed: int) -> None:

@@ -25,8 +25,6 @@ from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import RangeChange, RangeKind
 
-pytestmark = pytest.mark.system
-
 DELETED = 2_000
 SECOND_US = 1_000_000
 
@@ -90,6 +88,7 @@ class CountingWorld(DeliveryWorld):
         self.machine.close()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("fields", [{}, {"priority": 3}, {"limit_key": "k"}], ids=str)
 def test_delivered_tasks_and_their_leases_are_not_read_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any]
@@ -141,6 +140,7 @@ def test_retention_does_not_read_purged_tasks_again(tmp_path: Path, monkeypatch:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_scheduler_does_not_read_past_runs_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         world = CountingWorld(tmp_path, monkeypatch)

@@ -157,6 +157,7 @@ async def test_streams_that_write_after_their_client_has_left_log_nothing() -> N
     assert logs == []
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("prefix", PREFIXES.values(), ids=PREFIXES)
 async def test_stalled_connection_is_closed(port: int, prefix: bytes) -> None:
     connection = open_connection(port, prefix)

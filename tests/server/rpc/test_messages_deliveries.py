@@ -18,7 +18,7 @@ from z4sql.tasks.formats.keys import encode_suffix, namespace_prefix
 from z4sql.tasks.formats.model import Task
 from z4sql.tasks.transitions.table import decode_task_id
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 NAMESPACES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=60)
 SEQUENCES = st.integers(0, (1 << 64) - 1)

@@ -92,6 +92,7 @@ async def run_pending_callbacks() -> None:
         await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 async def test_streams_share_in_flight_window_fairly(creator: Creator, start_stream: StartStream) -> None:
     """Streams that create tasks get fair shares of the limit on pending requests.
 

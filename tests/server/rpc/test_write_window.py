@@ -22,6 +22,7 @@ _SMALL_WRITES = (
 )
 
 
+@pytest.mark.slow_after(8)
 @pytest.mark.parametrize(
     ("rpc", "message", "connections", "ahead"),
     [

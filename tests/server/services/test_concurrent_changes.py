@@ -77,6 +77,7 @@ async def move(world: DeliveryWorld, *ids: str) -> None:
     await asyncio.gather(*(world.change("n", one, ChangeKind.RESCHEDULE, times_us[one]) for one in ids))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("path", ["ids", "scan", "index"])
 async def test_selected_tasks_are_changed_once_although_they_keep_moving(
     world: DeliveryWorld, path: str

@@ -73,6 +73,7 @@ class RandomChanges:
         return ListedHistory([Change(**{**row, "at": to_datetime(row["at"])}) for row in rows])
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("seed", "clock_step_s"), [(1, 0), (2, 0), (3, 90), (4, -90)])
 def test_explanations_equal_those_from_the_whole_history(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, clock_step_s: int

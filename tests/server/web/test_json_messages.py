@@ -20,8 +20,6 @@ from z4sql.server.rpc.errors import CallError
 from z4sql.server.web import json_messages
 from z4sql.server.web.json_messages import read_message, write_message
 
-pytestmark = pytest.mark.system
-
 
 def read(text: str | bytes, kind: type[Message] = pb.CreateTaskRequest) -> Message:
     message = kind()
@@ -41,6 +39,7 @@ _requests = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(_requests, max_size=3), st.booleans())
 def test_json_written_by_protobuf_library_is_accepted(
     tasks: list[pb.CreateTaskRequest], own_names: bool
@@ -311,6 +310,7 @@ _anything = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(_anything, st.sampled_from([pb.CreateTasksRequest, pb.ChangeTaskRequest, pb.ListTasksRequest]))
 def test_arbitrary_json_never_causes_internal_error(value: object, kind: type[Message]) -> None:
     try:

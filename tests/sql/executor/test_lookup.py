@@ -156,7 +156,7 @@ async def respond(
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.long_after(1)
-@pytest.mark.system
+@pytest.mark.slow
 async def test_lookup_equals_the_engine_for_any_user_value_and_change(
     world: SearchWorld, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -239,7 +239,6 @@ LARGE_FORMS = (
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.long_after(1)
-@pytest.mark.system
 async def test_lookup_equals_the_engine_around_its_limits_over_both_protocols(
     world: SearchWorld, tmp_path: Path, seed: int
 ) -> None:
@@ -371,7 +370,7 @@ async def test_slow_lookup_does_not_block_other_queries(
     assert await slow == [("slow",)]
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_lowercase_equals_that_of_the_engine_for_every_accepted_character() -> None:
     characters = map(chr, (*range(0xD800), *range(0xE000, 0x20000)))  # No later plane has a letter case.
     text = "".join(filter(lookup_values.has_known_case, characters))

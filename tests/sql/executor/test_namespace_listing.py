@@ -58,6 +58,7 @@ def list_contents(root: object) -> list[object]:
     return list(found.values())
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("sql", STATEMENTS)
 async def test_repeated_statement_covers_exactly_the_grant_of_each_user(tmp_path: Path, sql: str) -> None:
     log, machine = TaskLog(), opened(tmp_path)

@@ -23,8 +23,6 @@ from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 
-pytestmark = pytest.mark.system
-
 DAY = us("2022-04-16")
 HOUR = 3_600_000_000
 MANY = 120_000

@@ -13,8 +13,6 @@ from z4sql.mysql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
 from z4sql.tasks.formats.model import NewTask
 
-pytestmark = pytest.mark.system
-
 FIRST_US = 1_690_000_000_000_000
 BOUND = "namespace = 'mail' AND deliver_at BETWEEN '2023-01-01' AND '2024-01-01'"
 ONE_EACH = [("mail",)] * 3

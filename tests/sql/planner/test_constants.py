@@ -25,8 +25,6 @@ from z4sql.mysql.errors import InvalidTemporal, SqlError, Unbounded
 from z4sql.mysql.parser.tokens import read_statement
 from z4sql.mysql.statements.prepared import bind, find_limit_placeholders, placeholders
 
-pytestmark = pytest.mark.system
-
 NIGHT = "2022-10-30 00:00:00"
 NOW_US = us("2022-10-30 03:30:00")
 ZONES: tuple[tzinfo, ...] = (
@@ -182,6 +180,7 @@ def outcome(
     return rows if "ORDER BY" in sql else sorted(rows, key=repr)
 
 
+@pytest.mark.slow
 @pytest.mark.randomized
 def test_every_notation_of_a_bound_matches_a_full_scan(world: PlannerWorld) -> None:
     results = []
@@ -200,6 +199,7 @@ def test_every_notation_of_a_bound_matches_a_full_scan(world: PlannerWorld) -> N
     assert any(isinstance(rows, list) and len(rows) > 1 for rows in results), "only errors and empty results"
 
 
+@pytest.mark.slow
 @examples(60)
 @given(
     st.sampled_from(NAMES),

@@ -126,7 +126,7 @@ def conditions(draw: st.DrawFn, zone: tzinfo) -> str:
             return f"{function} {operator} {written[0]}"
 
 
-@pytest.mark.system
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("zone", dict.fromkeys(SESSION_ZONES), ids=str)
 @examples(12)
 @given(data=st.data())

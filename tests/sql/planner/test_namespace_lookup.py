@@ -35,8 +35,6 @@ from z4sql.sql.executor.executor import QueryService
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 
-pytestmark = pytest.mark.system
-
 NAMES = ("Shop.eu", "mail", "shop.eu", "shop.us", "shop_x")
 SHOPS = ["shop.eu", "shop.us"]
 TIMES_US = (0, NOW_US, NOW_US + 10**15)
@@ -86,6 +84,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
     machine.close()
 
 
+@pytest.mark.slow_after(5)
 @pytest.mark.parametrize(
     ("clauses", "names"),
     [

@@ -11,8 +11,6 @@ from tests.sql.planner_tables import NOW_US, every_range, only, ranges, us
 from z4sql.mysql.errors import InvalidTemporal, Unbounded
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US
 
-pytestmark = pytest.mark.system
-
 DAY = 86_400_000_000
 A, B = us("2022-04-16"), us("2022-04-17")
 NOW = NOW_US // 1_000_000 * 1_000_000

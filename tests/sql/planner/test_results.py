@@ -17,7 +17,7 @@ from tests.samples import examples
 from tests.sql.planner.world import NAMES, PlannerWorld
 from z4sql.mysql.errors import Unbounded
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

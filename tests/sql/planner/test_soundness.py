@@ -22,7 +22,7 @@ from tests.sql.planner_tables import planned
 from z4sql.mysql.errors import Unbounded
 from z4sql.sql.planner.plan import TablePlan
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 Truth = bool | None
 BASE = datetime(2022, 10, 30)  # noqa: DTZ001 - a wall clock

@@ -43,7 +43,7 @@ from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 NAMESPACES = ("EWR", "mail", "shop.a")
 DELETED_NAMESPACE = "shop.deleted"

@@ -13,7 +13,7 @@ from tests.sql.searches import VALUES
 from z4sql.sql.planner.value_matches import normalize_value
 from z4sql.tasks.formats.folding import fold
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 UNASSIGNED = ("Cn", "Co", "Cs")
 

@@ -28,8 +28,6 @@ from z4sql.sql.planner.value_matches import normalize_value
 from z4sql.sql.scan.columns.substring_search import SubstringSearch
 from z4sql.tasks.formats.model import NewTask
 
-pytestmark = pytest.mark.system
-
 WHERE = "WHERE namespace IN ('a', 'b') AND deliver_at >= '1970-01-01'"
 
 
@@ -61,6 +59,7 @@ def test_substring_search_passes_every_payload_for_each_value_that_sql_reads_fro
     assert (("ana", '["한"]'.encode()) in excluded) == is_exact
 
 
+@pytest.mark.slow
 def test_substring_search_passes_every_payload_for_each_part_of_its_values() -> None:
     numbers = (
         "12e2 1E+22 0.00001234 -0.0 1.50 1e999 0.29999999999999999 8.000000000000001 19999999999999999.0"

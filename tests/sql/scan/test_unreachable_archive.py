@@ -34,8 +34,6 @@ from z4sql.sql.scan.sources import archive_scan
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 
-pytestmark = pytest.mark.system
-
 SCAN = "SELECT id FROM archived_tasks WHERE namespace = 'n' AND deliver_at >= '2000-01-01'"
 LISTING = "SELECT id FROM archived_tasks WHERE namespace LIKE 'n%' AND deliver_at >= '2000-01-01'"
 LIVE = "SELECT SUM(attempts + 1) FROM tasks WHERE namespace = 'n' AND deliver_at >= '2000-01-01'"

@@ -6,11 +6,13 @@ import sys
 from hashlib import sha256
 
 import duckdb
+import pytest
 
 from z4sql.mysql.lowering.tree import MACROS
 from z4sql.tasks.formats.folding import fold
 
 
+@pytest.mark.slow
 def test_folding_is_the_same_in_every_release_and_python_version() -> None:
     """A different digest means that searches would miss stored tasks. Never update it."""
     folded = fold("\0".join(map(chr, range(sys.maxunicode + 1))))
@@ -20,6 +22,7 @@ def test_folding_is_the_same_in_every_release_and_python_version() -> None:
     )
 
 
+@pytest.mark.slow
 def test_characters_fold_like_their_comparison_keys() -> None:
     """Strings with equal keys then fold equally, because `fold` handles each character separately."""
     with duckdb.connect() as database:

@@ -55,7 +55,7 @@ def test_metadata_is_mysqls_canonical_json(metadata: dict[str, str], text: str) 
     assert metadata_json(reordered).decode() == text
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_metadata_encoder_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     plans: dict[tuple[str, ...], tuple[tuple[str, str], ...]] = {}
     monkeypatch.setattr(record_module, "_plans", plans)

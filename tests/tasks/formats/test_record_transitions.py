@@ -21,7 +21,7 @@ from z4sql.tasks.formats.record import (
     apply_lease,
 )
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 OWNERS = st.binary(max_size=MAX_LEASE_OWNER_BYTES) | st.text(max_size=85).map(str.encode)
 

@@ -30,8 +30,6 @@ from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
-pytestmark = pytest.mark.system
-
 
 class Driver:
     """Applies commands to a state machine. Tasks are in the namespace ``n`` by default."""
@@ -232,6 +230,7 @@ def test_work_of_a_command_is_independent_of_the_namespaces_in_a_scope(
     assert counts[0] == counts[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, *more_seeds(10)])
 def test_scoped_group_starts_exactly_its_first_task_in_random_histories(
     driver: Driver, tmp_path: Path, seed: int
@@ -267,6 +266,7 @@ def test_scoped_group_starts_exactly_its_first_task_in_random_histories(
     replica.close()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("scope", ["", "n*"])
 @pytest.mark.parametrize("seed", [0, 1, *more_seeds(10)])
 def test_callbacks_see_exact_counts_in_random_histories(

@@ -32,8 +32,6 @@ from z4sql.tasks.transitions.changes import (
     range_outcome,
 )
 
-pytestmark = pytest.mark.system
-
 Finished = tuple[str, int]
 """A task's ID and finish time."""
 
@@ -70,6 +68,7 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
     return [(item.task_id, Record(item.record).finished_at_us) for item in found]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) -> None:
     """In a random history, a task is archived once for each time that it finishes, in order of finish time.

@@ -71,7 +71,7 @@ def _scan(store: Store) -> dict[tuple[str, str | None], set[bytes]]:
     return found
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
 def test_index_finds_the_tasks_of_a_scan_through_a_backfill_restarts_and_snapshots(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int

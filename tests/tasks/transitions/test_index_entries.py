@@ -61,6 +61,7 @@ class DerivingTaskTable(TaskTable):
             self.derived["lease" if index == DUE else "ack"] += 1
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_bulk_creates_leases_and_acks_write_the_derived_index_entries(tmp_path: Path, seed: int) -> None:
     fast = opened(tmp_path / "fast")

@@ -266,6 +266,7 @@ class Reminders:
                 del self.tasks[task_id]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*SEEDS, *more_seeds(30)])
 def test_reminder_never_runs_early_or_after_its_cancellation_and_retains_its_steps(
     tmp_path: Path, seed: int

@@ -18,8 +18,6 @@ from z4sql.mysql.lowering.statement import lower
 from z4sql.mysql.parser.grammar import parse
 from z4sql.sql.executor.task_lowering import TaskLowering
 
-pytestmark = pytest.mark.system
-
 ROWS = rows_of_corpus(200)[:2]
 CORPUS = Path(__file__).resolve().parents[3] / "corpus"
 LINES = [
@@ -53,6 +51,7 @@ def _differences(ours: Z4Runner, forms: list[str], responses: dict[str, str | in
     return wrong
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("line", LINES, ids=lambda line: next(iter(json.loads(line)))[:40])
 def test_expression_matches_recorded_results(ours: Z4Runner, line: str) -> None:
     responses = json.loads(line)

@@ -20,8 +20,6 @@ from z4sql.mysql.lowering.functions.registry import all_functions
 from z4sql.mysql.values.signatures import SIGNATURES
 from z4sql.mysql.values.types import Kind
 
-pytestmark = pytest.mark.system
-
 ROWS: list[dict[str, Any]] = []
 LINES = (Path(__file__).resolve().parents[3] / "corpus" / "functions.jsonl").read_text().splitlines()
 
@@ -54,6 +52,7 @@ def assert_same_result(ours: Z4Runner, found: str | int | None, expected: str | 
     return same(found.encode(), expected.encode(), Kind.DOUBLE)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("line", LINES, ids=lambda line: json.loads(line)["form"][:40])
 def test_function_matches_recorded_results_and_warnings(ours: Z4Runner, line: str) -> None:
     case = json.loads(line)

@@ -9,8 +9,6 @@ from tests.sql.service import run_query
 from z4sql.mysql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
 
-pytestmark = pytest.mark.system
-
 PATTERNS = {
     "(": 3691,
     ")": 3691,
@@ -33,6 +31,7 @@ PATTERNS = {
 PARTS = "FROM (SELECT 'a.b.c' AS s, '.' AS d UNION ALL SELECT 'a\\\\', '' UNION ALL SELECT '', 'é') t"
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     ("expression", "expected"),
     [

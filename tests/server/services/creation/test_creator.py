@@ -35,8 +35,6 @@ from z4sql.tasks.formats.keys import parse_id
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.requests import WINDOW_US
 
-pytestmark = pytest.mark.system
-
 Task = pb.CreateTaskRequest
 TASKS = (
     Task(namespace="a"),
@@ -177,6 +175,7 @@ def draw_rounds(draw: st.DrawFn) -> list[Round]:
 EVERY_TASK = [Call((number,), f"id {number}") for number in range(len(TASKS))]
 
 
+@pytest.mark.slow
 @given(draw_rounds())
 @example([Round(EVERY_TASK), Round(EVERY_TASK), Round(EVERY_TASK[:4])])
 @example([Round(EVERY_TASK * 2), *(Round([call]) for call in EVERY_TASK)])

@@ -55,12 +55,16 @@ nav:
       - how-to/index.md
       - Write an application:
           - how-to/write-typed-tasks.md
+          - how-to/delay-move-and-cancel-tasks.md
+          - how-to/handle-failures-and-retries.md
           - how-to/manage-reminders.md
+          - how-to/reminder-recipes.md
           - how-to/run-a-worker.md
           - how-to/run-many-tasks-quickly.md
           - how-to/schedule-recurring-tasks.md
           - how-to/test-your-application.md
           - how-to/deploy-task-code.md
+          - how-to/choose-a-retention.md
       - Find and manage tasks:
           - how-to/query-tasks-with-sql.md
           - how-to/troubleshoot-tasks.md
@@ -68,17 +72,22 @@ nav:
           - how-to/use-the-command-line.md
       - Use a framework or a client:
           - how-to/run-celery-on-z4.md
-          - how-to/use-django-or-flask.md
+          - how-to/migrate-from-celery.md
+          - how-to/run-airflow-on-z4.md
+          - how-to/use-django.md
+          - how-to/use-flask.md
           - how-to/connect-from-python.md
           - how-to/write-tasks-over-grpc.md
           - how-to/use-other-languages.md
           - how-to/use-the-key-value-store.md
       - Control how tasks run:
+          - how-to/choose-keys-groups-limits-or-batches.md
           - how-to/prevent-duplicate-tasks.md
           - how-to/prioritize-and-limit-tasks.md
           - how-to/stop-hung-and-poison-tasks.md
           - how-to/create-tasks-in-a-transaction.md
           - how-to/resume-a-task.md
+          - how-to/run-tasks-in-a-batch.md
       - Operate a cluster:
           - how-to/prepare-for-production.md
           - how-to/run-a-cluster.md

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -12,7 +11,6 @@ import time
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 from pydantic import BaseModel
@@ -72,16 +70,6 @@ def test_timeout_of_wait_explains_why_the_task_was_postponed(
         client.get(handle.namespace, handle.id, linearizable=True)
         with pytest.raises(WaitTimeout, match="postponed it: the bank is closed"):
             handle.wait(0.1)
-
-
-async def test_documented_test_with_a_real_server_passes(monkeypatch: pytest.MonkeyPatch) -> None:
-    guide = (Path(__file__).parents[2] / "docs/how-to/test-your-application.md").read_text()
-    examples: dict[str, Any] = {}
-    exec("\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)), examples)  # noqa: S102
-    others = asyncio.all_tasks()
-    with TestCluster(sql=False) as cluster:
-        await examples["test_welcome_is_sent_after_three_hours"](cluster, monkeypatch)
-        await asyncio.gather(*asyncio.all_tasks() - others, return_exceptions=True)
 
 
 def test_every_declared_option_reaches_the_cluster(cluster: TestCluster, client: Client) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
@@ -14,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from tests.documents.pages import DOCS, Page
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -21,9 +21,6 @@ from z4sql.client import Retry, Task, current_attempt
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
-
-GUIDES = Path(__file__).parents[2] / "docs/how-to"
-PYTHON_BLOCK = re.compile(r"```python\n(.*?)```", re.DOTALL)
 
 
 class Guide:
@@ -42,14 +39,14 @@ class Guide:
         self.may_finish.set()
         self.failures = 0
         self.code: Any = ModuleType("guide")
-        text = (GUIDES / name).read_text()
-        section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        page = Page(DOCS / "how-to" / name)
+        section = Page(page.path, page.text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0])
         # The first block of the guide creates the app.
-        exec(PYTHON_BLOCK.findall(text)[0], vars(self.code))  # noqa: S102
+        exec(page.find_file_blocks("shop.py")[0].code, vars(self.code))  # noqa: S102
         self.app: App = self.code.app
         other_namespaces = set(self.app.functions)
-        for block in PYTHON_BLOCK.findall(section):
-            exec(block, vars(self.code))  # noqa: S102
+        for block in section.find_file_blocks("shop.py"):
+            exec(block.code, vars(self.code))  # noqa: S102
         (self._namespace,) = self.app.functions.keys() - other_namespaces
         self.code.print = self._record
 

@@ -1,4 +1,4 @@
-"""Runs the code of the guide on reminders, from Python, a shell and Node, and schedules over weeks."""
+"""Runs the code of the guides on reminders, from Python, a shell and Node, and schedules over weeks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ import pytest
 from tests.api_errors import raises_api_error
 from tests.cli.runner import run_cli
 from tests.client.typescript_package import TYPESCRIPT
-from tests.documents.pages import DOCS, ROOT, Page
+from tests.documents.pages import DOCS, ROOT, Block, Page
 from tests.documents.sql_examples import try_execute
 from tests.node import NODE
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
@@ -35,6 +35,7 @@ from z4sql.testing import TestCluster
 pytestmark = pytest.mark.system
 
 GUIDE = Page(DOCS / "how-to" / "manage-reminders.md")
+RECIPES = Page(DOCS / "how-to" / "reminder-recipes.md")
 SCHEDULES_GUIDE = Page(DOCS / "how-to" / "schedule-recurring-tasks.md")
 DAY = timedelta(days=1)
 
@@ -48,27 +49,32 @@ def cluster() -> Iterator[TestCluster]:
 
 @pytest.fixture
 def guide(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    yield from load(GUIDE, cluster, monkeypatch)
+    tutorial = GUIDE.find_file_blocks("clinic.py")
+    repeated, *recipes = RECIPES.find_file_blocks("clinic.py")
+    assert repeated.code == tutorial[0].code
+    yield from load(tutorial + recipes, cluster, monkeypatch)
 
 
 @pytest.fixture
 def schedules(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    yield from load(SCHEDULES_GUIDE, cluster, monkeypatch)
+    yield from load(SCHEDULES_GUIDE.find_file_blocks("shop.py"), cluster, monkeypatch)
 
 
 @pytest.fixture
 def deploys(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    yield from load(Page(DOCS / "how-to" / "deploy-task-code.md"), cluster, monkeypatch)
+    page = Page(DOCS / "how-to" / "deploy-task-code.md")
+    _old_version, *blocks = page.find_file_blocks("shop.py")
+    yield from load(blocks, cluster, monkeypatch)
 
 
-def load(page: Page, cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Yield the module of a guide's examples, whose attribute ``lines`` collects what they print."""
+def load(blocks: list[Block], cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Yield the module that a guide's blocks form, whose attribute ``lines`` collects what it prints."""
     module: Any = ModuleType("guide")
     monkeypatch.setitem(sys.modules, "guide", module)
     module.lines = []
     module.print = module.lines.append
-    for block in page.find_examples("python"):
-        exec(compile(block.source, page.path, "exec", dont_inherit=True), vars(module))  # noqa: S102
+    for block in blocks:
+        exec(compile(block.source, block.title, "exec", dont_inherit=True), vars(module))  # noqa: S102
     yield module
     module.app.client.close()
     for namespace in list(cluster.client.namespaces.list()):
@@ -108,7 +114,7 @@ def list_waiting(cluster: TestCluster, namespace: str = "clinic.send_reminder") 
 
 def undo_mistake(directory: Path) -> int:
     """Run the guide's command on ``mistake.tsv`` in `directory`, and return its exit code."""
-    (script,) = (block.code for block in GUIDE.find_examples("bash") if "redrive" in block.code)
+    script = RECIPES.find_block("z4t task redrive").code
     command = ["sh", "-c", script.replace("z4t", shlex.join([sys.executable, "-m", "z4sql.cli.z4t"]))]
     return subprocess.call(command, cwd=directory, timeout=HANG_TIMEOUT_S)
 
@@ -122,9 +128,7 @@ def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
     guide.prepare_reminder(guide.Visit(2, "bob@example.com", starts_at)).enqueue()
 
     def cancel_in_shell(email: str) -> int:
-        (command,) = (
-            block.code for block in GUIDE.find_examples("bash") if f"-m customer={email}" in block.code
-        )
+        command = RECIPES.find_block(f"-m customer={email}").code
         return int(run_cli(*shlex.split(command)).stdout.split()[0])
 
     for cancel in (guide.close_account, cancel_in_shell):
@@ -156,11 +160,10 @@ def test_combined_recipes_can_be_repeated_and_affect_only_their_customer(
 ) -> None:
     """Acme's account is closed by mistake, and Acme saves one visit again before the repair."""
     client, starts_at = cluster.client, cluster.clock.now() + 30 * DAY
-    (block,) = (one.code for one in SCHEDULES_GUIDE.find_examples("python") if "schedules.set" in one.code)
-    function, _, subscribe = block.partition("\n\n\n")
+    exec(SCHEDULES_GUIDE.find_block("schedules.set").code, vars(guide))  # noqa: S102
     visits = [guide.Visit(number, email, starts_at) for number, email in enumerate(["acme"] * 3 + ["bob"])]
-    for source in (function, *[subscribe, subscribe.replace("acme", "bob")] * 2):
-        exec(source, vars(guide))  # noqa: S102
+    for customer in ["acme", "bob"] * 2:
+        guide.subscribe(customer, 7)
     for _ in range(2):
         guide.backfill(visits)
         guide.invite_to_checkup("bob", starts_at.year)
@@ -232,13 +235,13 @@ def test_undoing_a_mistake_restores_only_its_reminders_at_their_due_times(
     for number, days in ((1, 30), (3, 90), (4, 0.2)):
         guide.prepare_reminder(guide.Visit(number, "ada", now + days * DAY)).enqueue()
     guide.prepare_reminder(guide.Visit(5, "bob", now + 10 * DAY)).enqueue()
-    sql = list(GUIDE.find_examples("sql"))[-1].code.replace("nora@example.com", "ada")
+    sql = RECIPES.find_block("finished_at BETWEEN").code.replace("nora@example.com", "ada")
     sql = sql.replace("2027-03-01 14:05:00", f"{cluster.clock.advance(0.1 * DAY):%F %T}")
     assert client.change_tasks(namespace, "cancel") == 4
     sql = sql.replace("2027-03-01 14:06:00", f"{cluster.clock.advance(0.2 * DAY):%F %T}")
     sql = sql.replace("NOW()", f"'{cluster.clock.now():%F %T}'")  # SQL uses the machine's clock.
     assert client.change_tasks(namespace, "redrive") == 0
-    assert client.change_tasks(namespace, "redrive", states="all", dry_run=True) == 7
+    assert client.change_tasks(namespace, "redrive", states="all", dry_run=True) == 6
     rows = execute_statements(cluster, *sql.split(";"))
     assert sorted(row[1] for row in rows) == ["visit-1", "visit-3"]
     (tmp_path / "mistake.tsv").write_text("".join("\t".join(map(str, row)) + "\n" for row in rows))
@@ -376,7 +379,7 @@ async def test_node_client_manages_reminders_and_its_mistakes_are_rejected(
     if NODE is None or not (TYPESCRIPT / "node_modules" / "@grpc" / "proto-loader").exists():
         pytest.skip("Node.js 18, or gRPC in clients/typescript/node_modules, is not installed")
     now = cluster.clock.now().replace(microsecond=0)
-    (block,) = GUIDE.find_examples("js")
+    (block,) = RECIPES.find_examples("js")
     program = block.code.replace("127.0.0.1:6355", cluster.address) + NODE_PROGRAM
     (tmp_path / "main.mjs").write_text(f"const NOW_MS = {now.timestamp() * 1000};\n{program}")
     (tmp_path / "node_modules").symlink_to(TYPESCRIPT / "node_modules")
@@ -401,7 +404,6 @@ async def test_recipe_runs_every_second_monday_across_a_clock_change_and_a_53rd_
     cluster: TestCluster, schedules: Any
 ) -> None:
     client, namespace, zone = cluster.client, schedules.run_payroll.namespace, ZoneInfo("America/New_York")
-    client.schedules.delete("shop.send_digest", name="customer-acme")
     assert date(2060, 12, 27).isocalendar().week == 53
     mondays = [datetime(2060, 10, 25, 9, tzinfo=zone) + week * 7 * DAY for week in range(13)]
     cluster.clock.advance_to(mondays[0] - DAY)

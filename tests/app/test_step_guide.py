@@ -40,7 +40,7 @@ def run_guide_worker(address: str, directory: Path, code: str, is_doomed: bool) 
 
 
 def test_examples_keep_their_path_through_a_sleep_and_a_crash(cluster: TestCluster, tmp_path: Path) -> None:
-    blocks = Page(DOCS / "how-to" / "resume-a-task.md").find_examples("python")
+    blocks = Page(DOCS / "how-to" / "resume-a-task.md").blocks
     code, client = "\n".join(block.code for block in blocks if "attempt.step" in block.code), cluster.client
     # The first worker runs the code from before the deploy that the guide describes.
     old_code = code.replace('attempt.allow_step_changes("send letter", "send email")', "").replace(

@@ -19,7 +19,7 @@ from z4sql.testing.ports import free_ports
 
 pytestmark = [pytest.mark.client, pytest.mark.system, pytest.mark.failover]
 
-GUIDE = Path(__file__).parents[2] / "docs/how-to/run-celery-on-z4.md"
+GUIDE = Path(__file__).parents[2] / "docs/how-to/run-airflow-on-z4.md"
 SETTINGS = """
 [core]
 executor = CeleryExecutor
@@ -90,8 +90,7 @@ def query_airflow(airflow: Deployment, statement: str) -> list[tuple[Any, ...]]:
 
 def list_messages(airflow: Deployment) -> list[tuple[Any, ...]]:
     """Run the guide's query. A row has the namespace, DAG, task, map index, try, state and attempts."""
-    section = GUIDE.read_text().partition("\n## Run Airflow\n")[2]
-    (statement,) = re.findall(r"```sql\n(.*?)```", section, re.DOTALL)
+    (statement,) = re.findall(r"```sql\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     return airflow.query(statement)
 
 

@@ -1,9 +1,8 @@
-"""Follows the openings of the Celery and Django guides in an empty directory, with real workers."""
+"""Runs the Celery guide with a repeated task ID and a shared task, and the Django guide with any Django."""
 
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import subprocess
 import sys
@@ -11,13 +10,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.documents.pages import DOCS, Page
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.worker_processes import run_worker
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
-GUIDES = Path(__file__).parents[2] / "docs/how-to"
+CELERY_GUIDE = Page(DOCS / "how-to/run-celery-on-z4.md")
+DJANGO_GUIDE = Page(DOCS / "how-to/use-django.md")
 DJANGO_PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)
 SHARED_TASK = """
 from celery import shared_task
@@ -34,22 +35,19 @@ def enter_project(cluster: TestCluster, tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
 
 
-def find_opening_blocks(guide: str, language: str) -> list[str]:
-    opening = (GUIDES / guide).read_text().partition("\n## ")[0]
-    return re.findall(rf"^```{language}\n(.*?)^```$", opening, re.MULTILINE | re.DOTALL)
-
-
 def test_celery_guide_runs_a_task_manages_a_reminder_and_replaces_beat(cluster: TestCluster) -> None:
-    module, send = find_opening_blocks("run-celery-on-z4.md", "python")
-    _, worker = find_opening_blocks("run-celery-on-z4.md", "bash")
-    *_, reminder, beat = re.findall(
-        r"```python\n(.*?)```", (GUIDES / "run-celery-on-z4.md").read_text(), re.DOTALL
-    )
+    module = CELERY_GUIDE.find_block("app = Celery(").code
+    worker = CELERY_GUIDE.find_block("celery -A tasks worker").code
+    send = CELERY_GUIDE.find_block("result.get(")
+    reminder = CELERY_GUIDE.find_block("z4.cancel(")
+    beat = CELERY_GUIDE.find_block('App("beat")').code
     Path("tasks.py").write_text(module + SHARED_TASK)
     Path("beat.py").write_text(f"from tasks import send_report\n{beat}    send_report.delay()\n")
     client, beat_worker = cluster.client, [str(Path(sys.executable).with_name("z4-worker")), "beat:app"]
     with run_worker([sys.executable, "-m", *shlex.split(worker)]), run_worker(beat_worker):
-        subprocess.run([sys.executable, "-c", (send + reminder) * 2], check=True, timeout=HANG_TIMEOUT_S)
+        program = (send.code + reminder.code) * 2
+        output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=HANG_TIMEOUT_S)
+        assert output == (CELERY_GUIDE.find_output(send) + CELERY_GUIDE.find_output(reminder)) * 2
         (schedule,) = wait_for(lambda: list(client.schedules.list("beat.greet_the_team")), "the schedule")
         client.schedules.run_now(schedule.namespace)
         wait_for(lambda: client.namespaces.get(schedule.namespace).tasks.get("done"), "the periodic task")
@@ -60,14 +58,16 @@ def test_celery_guide_runs_a_task_manages_a_reminder_and_replaces_beat(cluster: 
 
 
 def test_django_guide_runs_a_task_in_a_new_project(cluster: TestCluster) -> None:
-    settings, module, enqueue = find_opening_blocks("use-django-or-flask.md", "python")
-    _, worker = find_opening_blocks("use-django-or-flask.md", "bash")
+    settings = DJANGO_GUIDE.find_block("INSTALLED_APPS +=").code
+    module = DJANGO_GUIDE.find_block("@task").code
+    worker = DJANGO_GUIDE.find_block("z4_worker").code
+    enqueue = DJANGO_GUIDE.find_block("result.refresh()").code
     subprocess.run([DJANGO_PYTHON, "-m", "django", "startproject", "shop", "."], check=True)
     with Path("shop/settings.py").open("a") as file:
         file.write(settings)
     Path("shop/tasks.py").write_text(module)
     with run_worker([DJANGO_PYTHON, *shlex.split(worker)[1:]]):
-        subprocess.run(
-            [DJANGO_PYTHON, "manage.py", "shell", "--command", enqueue], check=True, timeout=HANG_TIMEOUT_S
-        )
+        shell = [DJANGO_PYTHON, "manage.py", "shell", "--verbosity", "0"]
+        output = subprocess.check_output(shell, input=enqueue, text=True, timeout=HANG_TIMEOUT_S)
+    assert output == DJANGO_GUIDE.find_output(DJANGO_GUIDE.find_block("< send.py"))
     assert cluster.client.namespaces.get("django.default").tasks["done"] == 1

@@ -75,6 +75,10 @@ class Page:
         assert len(found) == 1, f"{len(found)} blocks of {self.path.name} contain {text!r}"
         return found[0]
 
+    def find_file_blocks(self, name: str) -> list[Block]:
+        """Return the blocks that a reader saves as the file `name`, or adds to it."""
+        return [block for block in self.blocks if block.title in (name, f"{name} (continued)")]
+
     def find_output(self, block: Block) -> str:
         """Return the output that the page shows for `block`, which is the next block."""
         output = self.blocks[self.blocks.index(block) + 1]

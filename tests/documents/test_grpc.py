@@ -16,6 +16,7 @@ import pymysql
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
+from tests.documents.outputs import match_output
 from tests.documents.pages import DOCS, ROOT, Page
 from tests.documents.sql_examples import try_execute
 from tests.metrics import read_metrics
@@ -29,9 +30,14 @@ pytestmark = pytest.mark.system
 
 GUIDE = Page(DOCS / "how-to/write-tasks-over-grpc.md")
 # A block that is added to the guide fails here until a test runs it.
-GRPCURL, PROTOC, CONNECT, CREATE, BATCH, CHANGE, FIND, RETRY_POLICY, AUTHENTICATE = (
-    block.code for block in GUIDE.blocks
+GRPCURL, PROTOC, CONNECTION, CREATE, BATCH, CHANGE, FIND, RETRY_POLICY, AUTHENTICATE = (
+    block.code for block in GUIDE.blocks if block.language not in ("json", "text")
 )
+# Most tests join several blocks into one program, which is then its own module `connection`.
+CONNECT = f"""{CONNECTION}
+import sys, z4_pb2
+sys.modules["connection"] = sys.modules["__main__"]
+"""
 ADDRESS = "localhost:6355"
 PATH = f"{Path(sys.executable).parent}:{ROOT / '.tools'}:{os.environ['PATH']}"
 TOKEN = new_token()
@@ -179,7 +185,7 @@ def secured_peer(directory: Path) -> Iterator[PeerProcess]:
 @needs_grpcurl
 def test_grpcurl_creates_a_task(directory: Path, peers: list[PeerProcess]) -> None:
     output = run(directory, "bash", GRPCURL.replace(ADDRESS, peers[0].service_address))
-    assert json.loads(output)["task"]["state"] == "scheduled"
+    assert match_output(GUIDE.find_block('"etag"').code, output) is not None, output
 
 
 @needs_grpcurl
@@ -193,8 +199,13 @@ def test_stubs_write_through_a_follower_when_the_first_address_is_down(
     directory: Path, peers: list[PeerProcess]
 ) -> None:
     follower, (unused,) = peers[1], free_ports(1)
-    connect = CONNECT.replace(ADDRESS, f'127.0.0.1:{unused.service}", "{follower.service_address}')
-    moved_to = run(directory, "python", connect + CREATE + BATCH + CHANGE + "print(later)")
+    addresses = f'127.0.0.1:{unused.service}", "{follower.service_address}'
+    (directory / "connection.py").write_text(CONNECTION.replace(ADDRESS, addresses))
+    for program in (CREATE, BATCH):
+        assert run(directory, "python", program) == GUIDE.find_output(GUIDE.find_block(program))
+    *changed, moved_to = run(directory, "python", CHANGE + "print(later)").splitlines(keepends=True)
+    assert "".join(changed) == GUIDE.find_output(GUIDE.find_block(CHANGE))
+
     with (
         pymysql.connect(host="127.0.0.1", port=follower.ports.sql, user="root", database="z4") as connection,
         connection.cursor() as cursor,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import subprocess
 import sys
@@ -11,18 +10,19 @@ from pathlib import Path
 
 import pytest
 
+from tests.documents.pages import DOCS, ROOT, Page
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
 pytestmark = pytest.mark.system
 
-ROOT = Path(__file__).resolve().parents[2]
-PAGES = ("how-to/use-other-languages.md", "reference/http-api.md", "reference/keys.md")
-BLOCKS = [
-    block
-    for page in PAGES
-    for block in re.findall(
-        r"^```(sh|python|json|text)\n(.*?)^```$", (ROOT / "docs" / page).read_text(), re.MULTILINE | re.DOTALL
-    )
+GUIDE = Page(DOCS / "how-to/use-other-languages.md")
+REFERENCES = [Page(DOCS / "reference" / name) for name in ("http-api.md", "keys.md")]
+# `test_guides.py` runs the guide's other blocks, which need neither curl nor jq.
+BLOCKS = [(block.language, block.code) for block in GUIDE.blocks if block.language in ("sh", "json")] + [
+    (block.language, block.code)
+    for page in REFERENCES
+    for block in page.blocks
+    if block.language in ("sh", "python", "json", "text")
 ]
 
 

@@ -20,9 +20,9 @@ from tests.growth.counted_cluster import CELERY, DAY, NEXT_WEEK, REMINDERS, Coun
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.proto.rpcs import Rpc
 
-_REMINDERS, _CELERY, _DJANGO = (
+_REMINDERS, _RECIPES, _CELERY, _DJANGO = (
     Page(DOCS / "how-to" / f"{name}.md")
-    for name in ("manage-reminders", "run-celery-on-z4", "use-django-or-flask")
+    for name in ("manage-reminders", "reminder-recipes", "run-celery-on-z4", "use-django")
 )
 _NORA = "nora@example.com"
 _REVOKE = """
@@ -50,8 +50,12 @@ def _run_reminder_examples(z4: CountedCluster) -> Iterator[Any]:
     with pytest.MonkeyPatch.context() as changes:
         changes.setenv("Z4_ENDPOINT", z4.address)
         changes.setitem(sys.modules, "clinic", module)
+
+        # The tutorial's last program enqueues a due reminder, which needs a worker.
+        *tutorial, _ = _REMINDERS.find_examples("python")
+        _, *recipes = _RECIPES.find_file_blocks("clinic.py")
         with z4.measure():
-            for block in _REMINDERS.find_examples("python"):
+            for block in tutorial + recipes:
                 exec(compile(block.source, "clinic.py", "exec", dont_inherit=True), vars(module))  # noqa: S102
         with closing(module.app.client):
             yield module
@@ -67,11 +71,11 @@ def manage_reminders(z4: CountedCluster) -> None:
         with z4.measure():
             assert clinic.close_account(_NORA) == 3
         with z4.measure():
-            found = z4.query(re.sub("BETWEEN '.*'", mistake, _find_block(_REMINDERS, "finished_at BETWEEN")))
+            found = z4.query(re.sub("BETWEEN '.*'", mistake, _find_block(_RECIPES, "finished_at BETWEEN")))
             assert len(found) >= 3
         for command in (
             ["task", "redrive", *(row[0] for row in found[:3])],
-            shlex.split(_find_block(_REMINDERS, "z4t task cancel"))[1:],
+            shlex.split(_find_block(_RECIPES, "z4t task cancel"))[1:],
         ):
             with z4.measure():
                 run_cli("z4t", *command).check_returncode()

@@ -37,7 +37,7 @@ pytestmark = [
 
 @asynccontextmanager
 async def start_node(address: str, directory: Path) -> AsyncIterator[asyncio.subprocess.Process]:
-    guide = (ROOT / "docs" / "how-to" / "manage-reminders.md").read_text()
+    guide = (ROOT / "docs" / "how-to" / "reminder-recipes.md").read_text()
     (code,) = re.findall(r"```js\n(.*?)```", guide, re.DOTALL)
     (directory / "main.mjs").write_text(code.replace("127.0.0.1:6355", address) + EVALUATE_LINES)
     (directory / "node_modules").symlink_to(MODULES)

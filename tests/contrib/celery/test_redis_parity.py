@@ -346,9 +346,9 @@ def test_guide_migrates_all_queues_from_redis_and_detects_a_forgotten_one(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
     """The application declares no queues. Its worker holds the delayed tasks until it stops."""
-    blocks = Page(DOCS / "how-to/run-celery-on-z4.md").find_examples("bash")
-    (migrate,) = (block.code for block in blocks if " migrate " in block.code)
-    (check,) = (block.code for block in blocks if "redis-cli" in block.code)
+    guide = Page(DOCS / "how-to/migrate-from-celery.md")
+    migrate = guide.find_block(" migrate ").code
+    check = guide.find_block("redis-cli").code
     shop, eta = tasks.Shop(cluster), datetime.now(UTC).replace(microsecond=0) + timedelta(days=90)
     queues = ("celery", "mail", "billing")
 

@@ -52,8 +52,15 @@ def estimate_request_bytes(headers: Sequence[tuple[bytes, bytes]]) -> int:
 class MemoryBudget:
     """A limit on the sum of several accounts."""
 
-    def __init__(self, max_bytes: int) -> None:
+    def __init__(self, max_bytes: int, spared_bytes: int = 0) -> None:
+        assert spared_bytes <= max_bytes, "an exceeded budget must have an account to evict"
         self.max_bytes = max_bytes
+        self._spared_bytes = spared_bytes
+        """The memory of the newest accounts, which are neither evicted nor counted against their addresses.
+
+        A flood from many addresses holds little at each. Without this exemption, it would displace the new
+        connections of any address that opens several at once.
+        """
         self.held_bytes = 0
         self.accounts: dict[Account, None] = {}
         """The accounts that hold memory, starting with the one that has done so for the longest time."""
@@ -69,9 +76,10 @@ class MemoryBudget:
         Similar sizes count as equal. Otherwise, a flood of slightly smaller connections would displace each
         new connection before its client could authenticate.
         """
+        candidates = self._list_candidates()
         bytes_by_host: Counter[str] = Counter()
         accounts_by_host: Counter[str] = Counter()
-        for account in self.accounts:
+        for account in candidates:
             bytes_by_host[account.host] += account.held_bytes
             accounts_by_host[account.host] += 1
         most_bytes = max(bytes_by_host.values())
@@ -81,7 +89,16 @@ class MemoryBudget:
             average_bytes = host_bytes / accounts_by_host[account.host]
             return host_bytes > most_bytes / 2 and account.held_bytes > average_bytes / 2
 
-        return next(filter(is_large, self.accounts))
+        return next(filter(is_large, candidates))
+
+    def _list_candidates(self) -> list[Account]:
+        """Return the accounts that are not spared, oldest first."""
+        candidates = list(self.accounts)
+        newest_bytes = candidates[-1].held_bytes
+        while newest_bytes <= self._spared_bytes:
+            candidates.pop()
+            newest_bytes += candidates[-1].held_bytes
+        return candidates
 
 
 class Account:

@@ -10,15 +10,17 @@ import hmac
 import re
 import socket
 import ssl
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
+from itertools import islice
 from types import MappingProxyType
 from typing import Final, Protocol, cast
 
 from h2rpc.asgi import Application, Request, Scope, build_scope, tls_extension
+from h2rpc.burst_gate import BurstGate
 from h2rpc.client_memory import (
     CONNECTION_BYTES,
     REJECTED_REQUEST_BYTES,
@@ -52,10 +54,6 @@ _ACCEPT_RETRY_S: Final = 0.1
 _OPENING_S: Final = 0.0002
 _HANDSHAKE_S: Final = 0.002
 """Estimated event loop time needed to open a TLS connection, in seconds."""
-_BURST_S: Final = 16 * _HANDSHAKE_S
-"""The recent time spent on one address's new connections above which further ones may have to wait."""
-_AUTHENTICATION_S: Final = 2.0
-"""The time that each connection of a burst gets to authenticate before the burst can displace it."""
 _FIELD_COST_BYTES: Final = 32
 _MAX_SMALL_CALL_BYTES: Final = 16 << 10
 _MAX_HELD_BYTES: Final = 4 << 10
@@ -108,7 +106,8 @@ class ListenerConfig:
     max_unauthenticated_connections: int = 1_000
     """The maximum number of unauthenticated connections.
 
-    At the limit, the listener closes the oldest such connection of the client address that has the most.
+    At the limit, the listener closes the oldest such connection of the client address that has the most in
+    the older half.
     """
     max_unauthenticated_streams: int = 32
     """Maximum number of concurrent streams on an unauthenticated connection."""
@@ -207,12 +206,11 @@ class Listener:
         self.is_stopping = False
         self._open: dict[_Connection, ConnectionMemory] = {}
 
-        self.unauthenticated_memory = MemoryBudget(config.max_unauthenticated_memory_bytes)
+        max_bytes = config.max_unauthenticated_memory_bytes
+        self.unauthenticated_memory = MemoryBudget(max_bytes, spared_bytes=max_bytes // 2)
         self.authenticated_memory = MemoryBudget(config.max_authenticated_memory_bytes)
         self._transport_bytes = CONNECTION_BYTES if tls is None else CONNECTION_BYTES + TLS_BYTES
-        capacity = config.max_unauthenticated_memory_bytes // self._transport_bytes
-        self._opened_s: deque[float] = deque(maxlen=max(capacity // 2, 1))
-        """The start times of the latest connections, which could fill half of the unauthenticated budget."""
+        self._burst_gate = BurstGate(self.unauthenticated_memory)
 
         self._get_share = lru_cache(_MAX_ADDRESSES)(lambda _host: Share(is_new_connection=True))
         """Returns the record of the time that one client address has spent on opening connections.
@@ -280,24 +278,11 @@ class Listener:
             self._unauthenticated[connection] = host
         return memory
 
-    def admit_transport(self, share: Share) -> bool:
-        """Return True if a connection from the address that `share` measures may start to read now.
-
-        A pool can open more connections at once than the memory budget holds. They must wait, or each would
-        displace an earlier one that is about to authenticate.
-        """
-        now_s = asyncio.get_running_loop().time()
-        budget = self.unauthenticated_memory
-
-        # Keep a reserve for the first requests of the connections that have started.
-        is_crowded = budget.held_bytes > budget.max_bytes * 3 // 4
-        is_recorded = len(self._opened_s) == self._opened_s.maxlen
-        is_burst = is_recorded and now_s - self._opened_s[0] < _AUTHENTICATION_S
-        if is_crowded and is_burst and share.used_s > _BURST_S and not self.is_stopping:
-            return False
-
-        self._opened_s.append(now_s)
-        return True
+    def admit_handshake(self, host: str, accepted_s: float) -> bool:
+        """Return True if a TLS connection from the client address `host` may start to read now."""
+        if self.is_stopping:
+            return True
+        return self._burst_gate.admit(host, accepted_s, asyncio.get_running_loop().time())
 
     def count_transport(self, connection: _Connection) -> None:
         """Count the buffers of a connection that starts to read. This may abort it or another one."""
@@ -384,19 +369,21 @@ class Listener:
 
             accepted.setblocking(False)
             host = address[0]
-            connection = _AcceptedSocket(self, accepted, self._tls, self._get_share(host))
+            connection = _AcceptedSocket(self, accepted, host, self._tls, self._get_share(host))
             self.opened(connection, host)
 
     def _drop_oldest_unauthenticated(self) -> bool:
         """Close one unauthenticated connection to free capacity. Return False if there is none.
 
         The connection is the oldest one of the client address that has the most. A flood from one address
-        therefore cannot displace another client that is still authenticating.
+        therefore cannot displace another client that is still authenticating. The newer half does not count,
+        or a flood from many addresses would make the address of a connecting pool the busiest one.
         """
         if not self._unauthenticated:
             return False
 
-        connections_by_host = Counter(self._unauthenticated.values())
+        older_count = len(self._unauthenticated) // 2 + 1
+        connections_by_host = Counter(islice(self._unauthenticated.values(), older_count))
         [(busiest_host, _)] = connections_by_host.most_common(1)
         oldest = next(item for item, host in self._unauthenticated.items() if host == busiest_host)
 
@@ -653,13 +640,15 @@ class _AcceptedSocket:
     runs_application = False
 
     def __init__(
-        self, listener: Listener, accepted: socket.socket, tls: ssl.SSLContext | None, share: Share
+        self, listener: Listener, accepted: socket.socket, host: str, tls: ssl.SSLContext | None, share: Share
     ) -> None:
         self.share = share
         self._listener = listener
         self._socket = accepted
+        self._host = host
         self._tls = tls
         self._loop = asyncio.get_running_loop()
+        self._accepted_s = self._loop.time()
         self._loop.add_reader(accepted, self._on_readable)
         self._timer = self._loop.call_later(listener.client_timeout_s, self.abort)
         self._opening: asyncio.Task[None] | None = None
@@ -699,7 +688,7 @@ class _AcceptedSocket:
             return False
 
         scheduler = self._listener.scheduler
-        if self._tls is not None and not self._listener.admit_transport(self.share):
+        if self._tls is not None and not self._listener.admit_handshake(self._host, self._accepted_s):
             self._timer = self._loop.call_later(_ACCEPT_RETRY_S, scheduler.read, self)
             return False
 

@@ -13,8 +13,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from h2rpc import connection, grpc_messages
-from h2rpc import listener as listener_module
+from h2rpc import burst_gate, connection, grpc_messages
 from h2rpc.asgi import Request
 from h2rpc.client_memory import Account, ConnectionMemory, MemoryBudget
 from h2rpc.engine import Http2Engine
@@ -38,7 +37,7 @@ from tests.h2rpc.frames import (
     windows,
 )
 from tests.h2rpc.serving import serving
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 
 TOKEN = (b"authorization", b"valid")
@@ -159,27 +158,74 @@ def create_tls_contexts(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext
     return server_tls, ssl.create_default_context(cafile=directory / "ca.crt")
 
 
+TLS_CONFIG = replace(CONFIG, max_unauthenticated_memory_bytes=24 << 20, client_timeout_s=UNREACHED_TIMEOUT_S)
+"""A configuration whose budget holds 32 TLS connections."""
+
+
+async def chat_slowly(port: int, tls: ssl.SSLContext) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=tls, server_hostname="localhost")
+    try:
+        await asyncio.sleep(0.3)  # A slow client lets the unauthenticated connections accumulate.
+        writer.write(OPENING + start_call(1, b"Chat", TOKEN))
+        await assert_chats(Conversation(reader, writer), b"hello")
+    finally:
+        writer.transport.abort()
+
+
 async def test_burst_of_tls_connections_waits_instead_of_displacing_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener_module, "_AUTHENTICATION_S", HANG_TIMEOUT_S)
-    monkeypatch.setattr(listener_module, "_BURST_S", 0.0)
+    monkeypatch.setattr(burst_gate, "_WINDOW_S", UNREACHED_TIMEOUT_S)
+    monkeypatch.setattr(burst_gate, "_MAX_WAIT_S", UNREACHED_TIMEOUT_S)
     server_tls, client_tls = create_tls_contexts(tmp_path)
-    config = replace(CONFIG, max_unauthenticated_memory_bytes=24 << 20, client_timeout_s=HANG_TIMEOUT_S)
 
-    async def chat(port: int) -> None:
-        reader, writer = await asyncio.open_connection(
-            "127.0.0.1", port, ssl=client_tls, server_hostname="localhost"
-        )
-        try:
-            await asyncio.sleep(0.3)  # A slow client lets the unauthenticated connections accumulate.
-            writer.write(OPENING + start_call(1, b"Chat", TOKEN))
-            await assert_chats(Conversation(reader, writer), b"hello")
-        finally:
-            writer.transport.abort()
+    async with serving(TLS_CONFIG, server_tls) as listener:
+        await asyncio.gather(*(chat_slowly(listener.port, client_tls) for _ in range(70)))
 
-    async with serving(config, server_tls) as listener:
-        await asyncio.gather(*(chat(listener.port) for _ in range(70)))
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("addresses", "data", "max_connections"),
+    [(1, b"\x16", 1_000), (32, b"\x16", 1_000), (32, b"", 32)],
+    ids=["own address", "many addresses", "silent connections"],
+)
+async def test_pool_connects_at_its_first_attempt_when_a_flood_has_filled_the_port(
+    addresses: int, data: bytes, max_connections: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The flood never times out, and always counts as recent.
+    monkeypatch.setattr(burst_gate, "_WINDOW_S", UNREACHED_TIMEOUT_S)
+    monkeypatch.setattr(burst_gate, "_MAX_WAIT_S", 0.1)
+    server_tls, client_tls = create_tls_contexts(tmp_path)
+    config = replace(TLS_CONFIG, max_unauthenticated_connections=max_connections)
+
+    async with AsyncExitStack() as stack:
+        listener = await stack.enter_async_context(serving(config, server_tls))
+        for number in range(32):
+            source = (f"127.0.0.{1 + number % addresses}", 0)
+            _, writer = await asyncio.open_connection("127.0.0.1", listener.port, local_addr=source)
+            stack.callback(writer.close)
+            writer.write(data)
+
+        budget = listener.unauthenticated_memory
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            while data and budget.held_bytes < budget.max_bytes:
+                await asyncio.sleep(0.001)
+            await asyncio.gather(*(chat_slowly(listener.port, client_tls) for _ in range(7)))
+
+
+@pytest.mark.parametrize(("flood_per_s", "max_delay_s"), [(150, 0.0), (1_000, 2.0)])
+def test_steady_flood_delays_its_own_address_only_briefly_and_no_other(
+    flood_per_s: int, max_delay_s: float
+) -> None:
+    budget = MemoryBudget(ListenerConfig().max_unauthenticated_memory_bytes)
+    budget.held_bytes = budget.max_bytes
+    gate = burst_gate.BurstGate(budget)
+
+    for number in range(5 * flood_per_s):
+        monotonic_s = number / flood_per_s
+        assert gate.admit("flood", monotonic_s - 1.01 * max_delay_s, monotonic_s)
+        if number % 10 == 0:
+            assert gate.admit("other", monotonic_s, monotonic_s)
 
 
 async def test_http1_request_with_too_many_fields_is_rejected() -> None:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 import ssl
 import sys
+import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from http.client import HTTPSConnection
+from itertools import count
 from pathlib import Path
 
 import grpc
@@ -38,6 +42,8 @@ PATIENCE_S = 0.5
 """How long an attacker waits for the peer to read its data before the next one connects."""
 HOLD_S = 3.0
 """How long the last connections of a flood stay open, so that the peer reads their data."""
+SLOW_FLOOD_PER_S = 150
+POOL_SIZE = 300
 
 
 @dataclass(frozen=True)
@@ -165,3 +171,73 @@ async def test_flood_without_a_token_takes_bounded_memory(target: Target, name: 
     """Run this with ``-s`` to measure the totals that ``limits.md`` gives."""
     attack = build_attacks(target.find_console_script())[name]
     assert await measure_growth_mb(target, attack, 1_000, is_flood=True) < MAX_GROWTH_MB
+
+
+async def flood_slowly(port: int, addresses: int, has_filled_port: asyncio.Event) -> None:
+    """Keep opening connections that send one byte, from `addresses` loopback addresses."""
+    sockets: deque[socket.socket] = deque()
+    started_s = time.monotonic()
+    try:
+        for number in count():
+            source = (f"127.0.0.{1 + number % addresses}", 0)
+            sockets.append(socket.create_connection(("127.0.0.1", port), HANG_TIMEOUT_S, source))
+            with suppress(ConnectionError):
+                sockets[-1].send(b"\x16")
+
+            # The peer has closed the oldest connection by now, because fewer fit in its budget.
+            if len(sockets) > 400:
+                sockets.popleft().close()
+                has_filled_port.set()
+            await asyncio.sleep(started_s + number / SLOW_FLOOD_PER_S - time.monotonic())
+    finally:
+        for each in sockets:
+            each.close()
+
+
+async def request_with_reconnects(port: int, tls: ssl.SSLContext) -> int:
+    """Send a request with a token over a new connection until it is served. Return the number of attempts."""
+    request = f"GET / HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode()
+    attempts = 0
+    while True:
+        attempts += 1
+        with suppress(OSError, asyncio.IncompleteReadError):
+            reader, writer = await asyncio.open_connection(
+                "127.0.0.1", port, ssl=tls, server_hostname="localhost"
+            )
+            try:
+                writer.write(request)
+                assert await reader.readexactly(12) == b"HTTP/1.1 200"
+                return attempts
+            finally:
+                writer.transport.abort()
+        await asyncio.sleep(0.1)
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize("addresses", [1, 100])
+@pytest.mark.parametrize("name", ["repeated headers", "unfinished handshake", "receive buffers"])
+async def test_honest_clients_connect_during_a_slow_flood_and_a_memory_attack(
+    target: Target, name: str, addresses: int
+) -> None:
+    """Run this with ``-s`` to measure how long the clients wait."""
+    port = target.peer.ports.service
+    tls = target.create_tls_context()
+
+    async def connect(clients: int) -> None:
+        started_s = time.monotonic()
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            attempts = await asyncio.gather(*(request_with_reconnects(port, tls) for _ in range(clients)))
+        print(f"{clients} clients needed {sum(attempts)} attempts and {time.monotonic() - started_s:.1f} s")
+
+    has_filled_port = asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        flood = group.create_task(flood_slowly(port, addresses, has_filled_port))
+        await has_filled_port.wait()
+        for clients in (1, 10, POOL_SIZE):
+            await connect(clients)
+
+        attack = group.create_task(measure_growth_mb(target, build_attacks(b"/")[name], 300, is_flood=True))
+        for clients in (1, 10, POOL_SIZE):
+            await connect(clients)
+        assert await attack < MAX_GROWTH_MB
+        flood.cancel()

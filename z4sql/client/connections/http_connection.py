@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 from z4sql.client.access import Access
 from z4sql.client.connections.connection import ClusterConnection, R, Retries
 from z4sql.client.connections.discovery import Search
+from z4sql.client.connections.slots import Slots
 from z4sql.client.errors import ClusterMismatch
 from z4sql.client.model import KeyChange
 from z4sql.client.runtime.loops import LoopLocal
@@ -98,9 +99,9 @@ class _LoopState:
     """The limits that the calls of one event loop share."""
 
     def __init__(self) -> None:
-        self.calls = asyncio.Semaphore(_MAX_SOCKETS)
-        self.creates = asyncio.Semaphore(_MAX_SOCKETS)
-        self.long_polls = asyncio.Semaphore(_MAX_SOCKETS)
+        self.calls = Slots(_MAX_SOCKETS)
+        self.creates = Slots(_MAX_SOCKETS)
+        self.long_polls = Slots(_MAX_SOCKETS)
         self.search_done: asyncio.Event | None = None
         """The event of the search in progress, if there is one."""
 
@@ -144,14 +145,14 @@ class AsyncHttpConnection(_SequentialConnection):
         has_socket = False
         if isinstance(request, pb.WaitTaskRequest):
             # A long poll that gets no socket waits here instead, and then reads the task once.
-            has_socket = await acquire_within(state.long_polls, request.wait_ms / 1000)
+            has_socket = await state.long_polls.acquire(request.wait_ms / 1000)
             if has_socket:
                 sockets = state.long_polls
             waited_ms = int((time.monotonic() - started_s) * 1000)
             request.wait_ms = max(1, request.wait_ms - waited_ms)
 
         if not has_socket:
-            has_socket = await acquire_within(sockets, started_s + timeout_s - time.monotonic())
+            has_socket = await sockets.acquire(started_s + timeout_s - time.monotonic())
         if not has_socket:
             raise self.discovery.search_error(timeout_s)
 
@@ -160,16 +161,6 @@ class AsyncHttpConnection(_SequentialConnection):
             return await super().call(path, request, response, timeout_s, spent_s=spent_s, **options)
         finally:
             sockets.release()
-
-
-async def acquire_within(semaphore: asyncio.Semaphore, timeout_s: float) -> bool:
-    """Return True if `semaphore` was acquired within `timeout_s`."""
-    if not semaphore.locked():
-        return await semaphore.acquire()  # This saves a timer in the usual case.
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            return await semaphore.acquire()
-    return False
 
 
 class BlockingConnection(_SequentialConnection):

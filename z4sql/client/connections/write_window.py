@@ -7,11 +7,10 @@ they wait.
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
 from z4sql.client.connections.discovery import Discovery
-from z4sql.client.connections.http_connection import acquire_within
+from z4sql.client.connections.slots import Slots
 from z4sql.client.errors import Overloaded, Unavailable, Z4Error
 
 MAX_WRITES_IN_FLIGHT: Final = 128
@@ -28,7 +27,7 @@ class WriteWindow:
     """Admits the writes of one event loop in the order of their arrival."""
 
     def __init__(self) -> None:
-        self._slots = asyncio.Semaphore(MAX_WRITES_IN_FLIGHT)
+        self._slots = Slots(MAX_WRITES_IN_FLIGHT)
 
     async def enter(self, discovery: Discovery, timeout_s: float, spent_s: float) -> None:
         """Wait until a write may be sent. The caller must call `leave` when the write has finished.
@@ -43,7 +42,7 @@ class WriteWindow:
             Unavailable: The wait has timed out, and no leader is responding.
         """
         max_wait_s = _MAX_WAIT_FRACTION * timeout_s - spent_s
-        if not await acquire_within(self._slots, max_wait_s):
+        if not await self._slots.acquire(max_wait_s):
             raise _build_timeout_error(discovery, timeout_s)
 
     def leave(self) -> None:

@@ -98,19 +98,20 @@ class CountedCluster(TestCluster):
         yield
         self.wait_for_index()
         work = Work(Counter(), Counter())
-        for line, times in self._read_log().items():
+        for line, times in self.read_log().items():
             if line.startswith("/"):
                 work.calls[line] = 1 if polls or line in _PROBES else times
             elif (key := bytes.fromhex(line))[0] not in _SEARCH_INDEX + _EXPIRING:
                 work.rows[_classify(key)] += times if key[0] in _NEVER_POLLED and not polls else 1
         self.measured.append(work)
 
-    def _read_log(self) -> Counter[str]:
+    def read_log(self) -> Counter[str]:
+        """Return how often each key was read and each RPC was called since the latest measurement started."""
         return Counter(self._work_log.read_text().split("\n")[:-1])
 
     def wait_for_calls(self, rpc: Rpc, calls: int = 1) -> None:
         """Wait until the peer has received a number of calls since the latest measurement started."""
-        wait_for(lambda: self._read_log()[rpc] >= calls, rpc)
+        wait_for(lambda: self.read_log()[rpc] >= calls, rpc)
 
     def wait_for_index(self) -> None:
         def is_complete() -> bool:

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
 from tests.ports import free_address
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import Closed, InvalidArgument, Z4Error
 from z4sql.client.access import Access
+from z4sql.client.connections.connection import Retries
 from z4sql.client.connections.http_connection import BlockingConnection, run_blocking
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -61,3 +66,37 @@ def test_watch_resumes_after_a_restart_and_stops_on_close(
         waiting = threads.submit(list, changes)
         run_blocking(connection.close())
         assert isinstance(waiting.exception(), Closed)
+
+
+def test_stuck_search_neither_extends_another_timeout_nor_blocks_a_forked_child(
+    connection: BlockingConnection, cluster: TestCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_stuck = threading.Event()
+    may_continue = threading.Event()
+    probe = connection.probe
+
+    async def delay_first_probe(address: str, timeout_s: float) -> Any:
+        if not is_stuck.is_set():
+            is_stuck.set()
+            may_continue.wait(HANG_TIMEOUT_S)
+        return await probe(address, timeout_s)
+
+    def find_leader() -> str:
+        retries = Retries(connection.discovery, Rpc.GET_TASK, HANG_TIMEOUT_S)
+        return run_blocking(connection.find_peer(retries))
+
+    monkeypatch.setattr(connection, "probe", delay_first_probe)
+    with ThreadPoolExecutor() as threads:
+        searching = threads.submit(find_leader)
+        assert is_stuck.wait(HANG_TIMEOUT_S)
+        try:
+            assert run_blocking(connection.leader(0.05)) is None
+
+            # A child sees the same objects under another process ID.
+            with monkeypatch.context() as child:
+                child.setattr(os, "getpid", lambda: 1)
+                assert find_leader() == cluster.address
+            assert not searching.done()
+        finally:
+            may_continue.set()
+        assert searching.result() == cluster.address

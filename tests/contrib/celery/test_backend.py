@@ -57,5 +57,4 @@ def test_earlier_attempt_does_not_overwrite_the_outcome_of_a_later_one(
         assert meta["traceback"].count(expected) == size
     finally:
         fast.forget("task")
-        for backend in (slow, fast):
-            backend.cluster.close()
+        fast.cluster.close()

@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import threading
 import time
 from base64 import b64decode
 from collections.abc import Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from inspect import isbuiltin
 from typing import Any, Final, TypeVar, cast
 from urllib.parse import urlencode
 
@@ -25,7 +29,7 @@ from z4sql.client.model import KeyChange
 from z4sql.client.runtime.loops import LoopLocal
 from z4sql.client.transports.async_http import AsyncHttpTransport
 from z4sql.client.transports.base import AttemptFailed
-from z4sql.client.transports.http import HttpTransport
+from z4sql.client.transports.http import HttpTransport, has_cooperative_sockets
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -33,6 +37,9 @@ T = TypeVar("T")
 
 _MIN_PROBE_TIMEOUT_S: Final = 1.0
 _MAX_PROBE_TIMEOUT_S: Final = 8.0
+_MIN_SEARCH_POLL_S: Final = 0.002
+_MAX_SEARCH_POLL_S: Final = 0.05
+"""The longest interval at which a blocked caller checks whether another caller's search has finished."""
 _MAX_SOCKETS: Final = 32
 """The number of sockets that one event loop may use for each of creates, long polls and other calls."""
 _WATCH_IDLE_S: Final = 20.0
@@ -163,6 +170,20 @@ class AsyncHttpConnection(_SequentialConnection):
             sockets.release()
 
 
+@dataclass(slots=True, frozen=True)
+class _Searcher:
+    """The caller that runs a search for the other callers of a `BlockingConnection`."""
+
+    thread_id: int
+
+    def can_run_while_caller_sleeps(self) -> bool:
+        """Return False if the current caller would block this one by waiting for it."""
+        if has_cooperative_sockets():
+            return not isbuiltin(time.sleep)
+        # A signal handler or a finalizer can interrupt the search in its own thread.
+        return self.thread_id != threading.get_ident()
+
+
 class BlockingConnection(_SequentialConnection):
     """A connection whose coroutines block instead of suspending. Any thread or forked child may use it."""
 
@@ -170,6 +191,50 @@ class BlockingConnection(_SequentialConnection):
         """Validate the endpoints and credentials, as `Access.check_all` does, without connecting."""
         access.check_all(endpoints)
         super().__init__(endpoints, access, HttpTransport(access.tls))
+        self._searchers: dict[int, _Searcher] = {}
+        """The caller that is searching, by process ID, because a forked child inherits no other threads."""
+
+    async def leader(self, timeout_s: float) -> str | None:
+        """Return the address to send calls to. Concurrent threads and greenlets share one search."""
+        if (address := self.current) is not None:
+            return address
+
+        # `setdefault` is atomic, so exactly one caller becomes the searcher.
+        pid = os.getpid()
+        caller = _Searcher(threading.get_ident())
+        searcher = self._searchers.setdefault(pid, caller)
+        if searcher is caller:
+            try:
+                return await super().leader(timeout_s)
+            finally:
+                del self._searchers[pid]
+
+        if not searcher.can_run_while_caller_sleeps():
+            return await super().leader(timeout_s)
+        return await self._wait_for_search(searcher, timeout_s)
+
+    async def _wait_for_search(self, searcher: _Searcher, timeout_s: float) -> str | None:
+        """Return the address that `searcher` finds within `timeout_s`, or None.
+
+        This polls, because a lock would block all greenlets if gevent has not patched `threading`.
+
+        Raises:
+            ClusterMismatch: The endpoints belong to different clusters.
+        """
+        discovery = self.discovery
+        deadline_s = time.monotonic() + timeout_s
+        poll_s = _MIN_SEARCH_POLL_S
+
+        while discovery.current is None and self._searchers.get(discovery.pid) is searcher:
+            remaining_s = deadline_s - time.monotonic()
+            if remaining_s <= 0 or self._is_closed:
+                return None
+            await self._transport.sleep(min(poll_s, remaining_s))
+            poll_s = min(2 * poll_s, _MAX_SEARCH_POLL_S)
+
+        if discovery.mismatch:
+            raise ClusterMismatch(discovery.mismatch)
+        return discovery.current
 
     def search(self, timeout_s: float, probe_timeout_s: float) -> Search:
         """Search for the leader for at most `timeout_s`, and return the finished search."""

@@ -12,8 +12,9 @@ from contextlib import closing, suppress
 from functools import partial
 from operator import contains
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
-from celery import exceptions, states
+from celery import Celery, exceptions, states
 from celery._state import get_current_worker_task  # noqa: PLC2701 - It has no public equivalent.
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
@@ -45,6 +46,14 @@ _RETRIES: Final = "z4_retries"
 """The key in a stored result for the number of retries before the attempt that stored it, unless it is 0."""
 
 _log = logging.getLogger(__name__)
+_clusters: WeakKeyDictionary[Celery, dict[str, Cluster]] = WeakKeyDictionary()
+"""The connections of each application's backends, by URL."""
+
+
+def _get_shared_cluster(app: Celery, url: str) -> Cluster:
+    """Return the one connection of `app` to `url`. Celery creates a backend for each thread and greenlet."""
+    clusters = _clusters.setdefault(app, {})
+    return clusters.get(url) or clusters.setdefault(url, Cluster(url))
 
 
 class Backend(KeyValueStoreBackend):
@@ -57,7 +66,7 @@ class Backend(KeyValueStoreBackend):
 
     def __init__(self, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(url=url, **kwargs)
-        self.cluster = Cluster(url or "z4://")
+        self.cluster = _get_shared_cluster(self.app, url or "z4://")
         options = self.app.conf.get("result_backend_transport_options") or {}
         warn_about_ignored("result_backend_transport_options", options, _OPTIONS)
         self.is_chord_ordered = options.get("result_chord_ordered", True)

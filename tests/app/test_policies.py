@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import sys
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from tests.system.support.releases import LAST, source_of
 from z4sql.app import TaskPolicy, policies
 from z4sql.app.policies import PolicyReconciler
 from z4sql.client import Client
+from z4sql.client.resources.schedules import AsyncSchedules
 from z4sql.proto.fields import SETTINGS
 from z4sql.testing import TestCluster
 
@@ -293,3 +295,17 @@ def test_worker_starts_when_an_operator_has_set_a_contradicting_backoff(
     client.namespaces.set("a.report", min_backoff=changed_s, max_backoff=changed_s)
     start(report={declared: 300})
     assert getattr(client.namespaces.get("a.report"), declared) == timedelta(seconds=300)
+
+
+def test_defaults_of_a_schedule_cover_its_whole_definition_and_are_those_of_the_server(
+    client: Client,
+) -> None:
+    arguments = inspect.signature(AsyncSchedules.set).parameters.keys()
+    assert arguments - policies._DEFAULT_SCHEDULE.keys() == {
+        "self",
+        "namespace",
+        "name",
+        "metadata",
+        "payload",
+    }
+    assert policies._has_definition(client.schedules.set("a.job", cron=CRON), {"cron": CRON})

@@ -48,6 +48,20 @@ app = Celery(broker="z4:///greenlets", backend="z4:///greenlets")
 def echo(number):
     return number
 """
+TYPED_APP = """
+from z4sql.app import App
+
+app = App("many")
+OPTIONS = [
+    dict(max_attempts=3, attempt_timeout=30, dead_retention=3_600),
+    dict(rate_limit="7 per minute", min_backoff=0.5),
+    dict(cron="0 3 1 1 *", time_zone="Europe/Berlin", catch_up="all"),
+    dict(every=86_400, jitter=5, max_concurrency=None),
+]
+for number in range(12):
+    def function() -> None: ...
+    app.task(name=f"function_{number}", **OPTIONS[number % 4])(function)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -86,3 +100,22 @@ def test_gevent_worker_does_not_search_for_the_leader_for_each_result(z4: Counte
 
     # The producer's broker and backend search once each. A slow machine can repeat a few probes.
     assert 2 <= calls[Rpc.GET_CLUSTER_INFO] < 10
+
+
+def test_start_of_a_worker_writes_only_the_settings_and_schedules_that_differ(z4: CountedCluster) -> None:
+    (z4.directory / "many.py").write_text(TYPED_APP)
+
+    def count_writes() -> tuple[int, int]:
+        calls = count_calls_of_program(z4, "-m", "z4sql.app", "many:app", "--burst")
+        return calls[Rpc.UPDATE_NAMESPACE], calls[Rpc.SET_SCHEDULE]
+
+    assert count_writes() == (9, 6)
+    assert count_writes() == (0, 0)
+
+    z4.client.namespaces.set("many.function_1", rate_limit=5)
+    z4.client.schedules.set(
+        "many.function_3", every=86_400, jitter=5, priority=1, metadata={"declared_by": "many"}
+    )
+    assert count_writes() == (1, 1)
+    assert z4.client.namespaces.get("many.function_1").rate_limit == 7 / 60
+    assert z4.client.schedules.get("many.function_3").priority == 0

@@ -143,6 +143,22 @@ def test_timeouts_of_a_failing_delay_add_up_to_less_than_ten_seconds(
         assert now_s - started_s < 9.5
 
 
+def test_first_delay_waits_for_the_timeout_of_the_url(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    send = Cluster.send
+
+    def respond_after_outage(
+        cluster: Cluster, rpc: Rpc, request: Any, response: Any, timeout_s: float
+    ) -> Any:
+        if timeout_s < HANG_TIMEOUT_S:
+            raise Unavailable("no response")
+        return send(cluster, rpc, request, response, timeout_s)
+
+    monkeypatch.setattr(Cluster, "send", respond_after_outage)
+    with create_app(f"{shop.url}?timeout={HANG_TIMEOUT_S}") as app:
+        app.send_task("add")
+    assert len(list(shop.client.list(shop.namespace))) == 1
+
+
 @pytest.mark.failover
 def test_delay_survives_an_election_and_fails_without_a_quorum(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as peers:

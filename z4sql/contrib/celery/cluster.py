@@ -165,6 +165,10 @@ class Cluster:
                 self._outage_until_s[self._endpoint] = time.monotonic() + _OUTAGE_S
             raise
 
+    def check_reachable(self, default_timeout_s: float) -> None:
+        """Wait until a peer responds, for the URL's ``timeout`` or else for `default_timeout_s`."""
+        self.call(Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, self._timeout_s or default_timeout_s)
+
     def send(
         self, rpc: Rpc, request: Message | bytes, response: type[R], timeout_s: float, **options: Any
     ) -> R:

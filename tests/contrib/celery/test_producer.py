@@ -111,6 +111,24 @@ def test_task_is_created_once_when_celery_repeats_a_publication(
     assert len(shop.find_tasks(result)) == 1
 
 
+def test_task_is_sent_when_kombu_reconnects_while_it_declares_the_queue(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [Unavailable("no response")]
+    send = Cluster.send
+
+    def fail_first_declaration(cluster: Cluster, rpc: Rpc, request: Any, response: Any, _: float) -> Any:
+        if rpc is Rpc.SET_KEY and errors:
+            raise errors.pop()
+        return send(cluster, rpc, request, response, HANG_TIMEOUT_S)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Cluster, "send", fail_first_declaration)
+        result = add.delay(1, 2)
+    assert not errors
+    assert len(shop.find_tasks(result)) == 1
+
+
 @pytest.mark.parametrize("is_connected", [False, True])
 @pytest.mark.parametrize("has_peer", [False, True], ids=["no peer", "no quorum"])
 def test_timeouts_of_a_failing_delay_add_up_to_less_than_ten_seconds(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 import time
 from collections.abc import Sequence
 from datetime import timedelta
@@ -51,7 +53,13 @@ USABLE = {
     "expiring intermediate": ([issue_peer(MIDDLE), renew(MIDDLE, ROOT, days=6)], [ROOT], 6),
     "expiring intermediate in the CA file": ([issue_peer(MIDDLE)], [ROOT, renew(MIDDLE, ROOT, days=7)], 7),
     "expired unrelated CA": ([issue_peer()], [issue("former", days=-1), ROOT], 90),
-    "expiring version of a renewed root": ([issue_peer()], [renew(ROOT, days=5), ROOT], 90),
+    "expiring version before a renewed root": ([issue_peer()], [renew(ROOT, days=5), ROOT], 5),
+    "expired version after a renewed root": ([issue_peer()], [ROOT, renew(ROOT, days=-1)], 90),
+    "expired version after a renewed intermediate": (
+        [issue_peer(MIDDLE), MIDDLE, renew(MIDDLE, ROOT, days=-1)],
+        [ROOT],
+        90,
+    ),
     "expired cross-signed root": ([issue_peer(), renew(ROOT, issue("former"), days=-1)], [ROOT], 90),
 }
 """The certificate file, the CA file, and the number of days until connections fail."""
@@ -79,6 +87,13 @@ UNUSABLE = {
         [issue_peer(MIDDLE), MIDDLE],
         [ROOT, renew(MIDDLE, ROOT, days=-1)],
         "CN=middle expired",
+    ),
+    "expired version before a renewed root": ([issue_peer()], [renew(ROOT, days=-1), ROOT], "first version"),
+    "future version before a root": ([issue_peer()], [renew(ROOT, first_day=1), ROOT], "first version"),
+    "expired version before a renewed intermediate": (
+        [issue_peer(MIDDLE), renew(MIDDLE, ROOT, days=-1), MIDDLE],
+        [ROOT],
+        "first version",
     ),
     "Ed25519": ([issue_peer(key=ed25519.Ed25519PrivateKey.generate())], [ROOT], "type of its key"),
     "P-521": ([issue_peer(key=ec.generate_private_key(ec.SECP521R1()))], [ROOT], "type of its key"),
@@ -152,6 +167,21 @@ async def test_unusable_certificate_is_reported_once_when_it_is_loaded(
     install(tmp_path, [issue_peer()], [ROOT])
     monitor.update()
     assert (monitor.problem, count_days_left(monitor)) == ("", 90)
+
+
+@pytest.mark.system
+@pytest.mark.skipif(not shutil.which("openssl"), reason="only the openssl command can write an RSA-PSS key")
+async def test_certificate_with_an_rsa_pss_key_is_unusable(tmp_path: Path) -> None:
+    files = TlsFiles(tmp_path / "peer.crt", tmp_path / "peer.key", tmp_path / "peer.crt")
+    key_options = ["-newkey", "rsa-pss", "-nodes", "-keyout", str(files.key)]
+    names = ["-subj", "/CN=peer", "-addext", "subjectAltName=IP:127.0.0.1"]
+    process = await asyncio.create_subprocess_exec(
+        "openssl", "req", "-x509", *key_options, *names, "-out", files.certificate
+    )
+    assert await process.wait() == 0
+
+    assert "type of its key" in start_monitor(files).problem
+    assert not await can_forward_call(files)
 
 
 def test_single_peer_reports_the_real_expiry_of_a_certificate_without_client_auth(tmp_path: Path) -> None:

@@ -1,7 +1,7 @@
 """Predicts whether other peers accept a peer's certificate, and until when.
 
 The prediction assumes that all peers have the same CA file. OpenSSL makes the decision, in a handshake of the
-peer with itself, and this module explains the result.
+peer with itself. This module explains the result, and adds the cases in which grpcio is stricter.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from h2rpc.certificates import describe_validity_problem
@@ -35,7 +35,7 @@ _NAME_CODES: Final = (62, 64)
 def _find_chain(loaded: LoadedContext) -> list[x509.Certificate]:
     """Return the peer's certificate and the CAs that verify it, up to the root or the first missing issuer.
 
-    Unrelated and superseded certificates in the files are omitted, because they do not affect a connection.
+    Unrelated certificates and further versions of a CA are omitted, because they do not affect a connection.
 
     Raises:
         ValueError: If the peer's certificate cannot be parsed.
@@ -49,8 +49,8 @@ def _find_chain(loaded: LoadedContext) -> list[x509.Certificate]:
         issuers = _find_issuers(chain, trusted) or _find_issuers(chain, presented)
         if not issuers:
             break
-        # If a CA was renewed with the same key, OpenSSL uses whichever version is valid.
-        chain.append(max(issuers, key=lambda issuer: issuer.not_valid_after_utc))
+        # If a CA was renewed with the same key, OpenSSL uses a valid version, but grpcio uses the first one.
+        chain.append(issuers[0])
 
     return chain
 
@@ -128,6 +128,10 @@ def describe_rejection(server: ServerContext, client: LoadedContext, host: str) 
             except ssl.SSLError as error:
                 return f"the TLS handshake fails with {error.reason}. Replace the certificate and its key"
 
+    # OpenSSL has accepted the chain, so the files also have a valid version of any CA that is invalid now.
+    if problem := _describe_invalid_link(chain):
+        return f"{problem}. gRPC uses the first version of a CA, so remove that version from the files"
+
     return _describe_key_problem(chain[0])
 
 
@@ -152,20 +156,31 @@ def _explain(
             "Z4_TLS_CA_FILE on every peer, and append the intermediate CAs to Z4_TLS_CERT_FILE"
         )
 
-    if error.verify_code in _VALIDITY_CODES:
-        for certificate in chain:
-            if problem := describe_validity_problem(certificate.public_bytes(Encoding.PEM)):
-                return f"{problem}. Replace that certificate with one that is valid now"
+    if error.verify_code in _VALIDITY_CODES and (problem := _describe_invalid_link(chain)):
+        return f"{problem}. Replace that certificate with one that is valid now"
 
     return f"{error.verify_message}. Correct Z4_TLS_CERT_FILE or Z4_TLS_CA_FILE"
 
 
+def _describe_invalid_link(chain: Sequence[x509.Certificate]) -> str:
+    """Describe the first certificate of `chain` that has expired or is not valid yet, or return ""."""
+    for certificate in chain:
+        if problem := describe_validity_problem(certificate.public_bytes(Encoding.PEM)):
+            return problem
+    return ""
+
+
 def _describe_key_problem(certificate: x509.Certificate) -> str:
     """Check the type of the key for grpcio, which forwards calls and supports fewer types than OpenSSL."""
+    # The key's class does not distinguish RSA from RSA-PSS.
+    if certificate.public_key_algorithm_oid == x509.PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5:
+        return ""
+
     with suppress(UnsupportedAlgorithm):
         key = certificate.public_key()
-        if isinstance(key, rsa.RSAPublicKey):
-            return ""
         if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, _GRPC_CURVES):
             return ""
-    return "gRPC does not support the type of its key. Use an RSA key, or an ECDSA key on P-256 or P-384"
+    return (
+        "gRPC does not support the type of its key. Use an RSA key other than RSA-PSS, or an ECDSA key on "
+        "P-256 or P-384"
+    )

@@ -87,6 +87,10 @@ class Compactor:
             else:
                 self._rewrite_due_s = time.monotonic() + interval_s - age_s
 
+        # An earlier process may have dropped any number of entries without reclaiming their space.
+        if any(runner.replica.state.first_index > 1 for runner in self._context.runners.values()):
+            self._dropped_bytes = _MIN_RECLAIM_BYTES
+
         self._task = asyncio.create_task(self._run(), name="raft compaction")
 
     async def stop(self) -> None:

@@ -69,11 +69,23 @@ def test_log_is_reclaimed_every_five_minutes_if_that_is_worthwhile_and_cheap(
 ) -> None:
     async def check() -> None:
         host = IdleHost(tmp_path, retained_bytes=retained_mib * MIB)
-        host.compactor._dropped_bytes = dropped_mib * MIB
         host.compactor.start()
+        host.compactor._dropped_bytes = dropped_mib * MIB
         await asyncio.sleep(800.5)
         await host.compactor.stop()
         assert len(host.reclaims_s) == count
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(check())
+
+
+def test_restarted_host_reclaims_the_entries_that_its_predecessor_has_dropped(tmp_path: Path) -> None:
+    async def check() -> None:
+        host = IdleHost(tmp_path)
+        host.compactor.start()
+        await asyncio.sleep(200)
+        await host.compactor.stop()
+        assert len(host.reclaims_s) == 1
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(check())

@@ -150,8 +150,8 @@ async def test_redrive_skips_to_the_dead_tasks_and_misses_none(
 async def test_interleaved_removals_by_one_user_remain_separate_calls_in_the_history(
     world: DeliveryWorld,
 ) -> None:
-    """Both removals receive the same page tokens, which are offsets into their IDs."""
-    ids = await world.create([NewTask("n")] * 12)
+    """Both removals receive the same page tokens, which are offsets, and their first IDs are equal."""
+    ids = await world.create([NewTask("n")] * 11)
     calls: list[bytes] = []
 
     async def execute(build: Callable[[], bytes], _context: object, call: bytes) -> object:
@@ -166,12 +166,13 @@ async def test_interleaved_removals_by_one_user_remain_separate_calls_in_the_his
     )
     requests = [
         pb.ChangeTasksRequest(namespace="n", change="cancel", task_ids=part, allow_partial=True)
-        for part in (ids[:6], ids[6:])
+        for part in (ids[:6], [ids[0], *ids[6:]])
     ]
     for request in requests * 3:
         request.page_token = (await service.change_tasks(request, LocalCall((), None))).next_page_token
-    assert world.reader.counts("n")[State.CANCELED] == 12
-    assert [call == calls[0] for call in calls] == [True, True, False, False] * 3
+    assert world.reader.counts("n")[State.CANCELED] == 11
+    # The second removal needs no command for the task that the first has already canceled.
+    assert [call == calls[0] for call in calls] == [True, True, False, *[True, True, False, False] * 2]
     assert len(set(calls)) == 2
 
 

@@ -106,7 +106,7 @@ class TaskChanges:
 
         self._window = WriteWindow()
         """Limits single changes by the weight of the stored task, which their requests do not show."""
-        self._partial_calls: dict[tuple[str, ...], bytes] = {}
+        self._partial_calls: dict[tuple[str, str, int, str], bytes] = {}
         """The ID of the call that each page token continues, by user, namespace, first listed ID and token.
 
         All parts of a call share one row of the history, unless the leader changes between them.
@@ -193,7 +193,7 @@ class TaskChanges:
             self._check_hook_space(request.namespace)
 
         # Different lists of IDs can have the same token, because it may be only an offset.
-        caller = read_author(context).user, request.namespace, *request.task_ids[:1]
+        caller = read_author(context).user, request.namespace, hash(tuple(request.task_ids))
         call_id = self._partial_calls.pop((*caller, request.page_token), None)
         if not call_id:
             call_id = os.urandom(_CALL_ID_BYTES)

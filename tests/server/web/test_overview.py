@@ -193,6 +193,27 @@ def test_sleep_neither_hides_a_failure_nor_counts_as_lateness() -> None:
         assert content["lateness"] == []
 
 
+def test_error_dates_from_its_first_failure_and_not_from_a_due_time_or_a_retry() -> None:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
+        client = cluster.client
+        client.namespaces.set("mail", min_backoff=timedelta(minutes=10), max_backoff=timedelta(minutes=10))
+        task_id = client.create("mail")
+        for _ in range(2):
+            cluster.clock.advance(timedelta(hours=1))
+            with client.consume("mail", limit=1) as deliveries:
+                for delivery in deliveries:
+                    delivery.nack("offer rejected")
+        task = client.get("mail", task_id)
+        (failure,) = task.failures
+
+        def fetch_latest_error() -> Any:
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=HANG_TIMEOUT_S) as response:  # noqa: S310
+                return next(iter(json.load(response)["errors"]), None)
+
+        since = datetime.fromisoformat(wait_for(fetch_latest_error, "the error")["since"])
+        assert abs(since - failure.first_at) < timedelta(seconds=1)
+
+
 def test_stuck_group_and_rate_limited_key_are_reported() -> None:
     """A failing task blocks a small group, both between and during its attempts, and a key is slow."""
     with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:

@@ -63,10 +63,15 @@ _SELECT_ERRORS: Final = (
     " MAX(last_attempt_at) AS last"
 )
 _ERRORS: Final = (
-    f"{_SELECT_ERRORS}, MIN(deliver_at) AS since FROM tasks WHERE {{where}}"
+    f"{_SELECT_ERRORS}, MIN(COALESCE(last_attempt_at, deliver_at)) AS since FROM tasks WHERE {{where}}"
     " AND state IN ('scheduled', 'dead') AND last_error <> ''"
     " GROUP BY error, namespace ORDER BY n DESC LIMIT 200"
 )
+_FIRST_FAILURES: Final = (
+    "SELECT fingerprint, namespace, MIN(first_at) AS since FROM task_failures WHERE {where}"
+    " AND state IN ('scheduled', 'dead') GROUP BY fingerprint, namespace ORDER BY COUNT(*) DESC LIMIT 200"
+)
+"""The SQL query for the time at which each error first occurred. ``tasks`` has only the latest attempts."""
 _ERRORS_OF_OLD_TASKS: Final = tuple(
     f"{_SELECT_ERRORS}, MIN(last_attempt_at) AS since, MIN(deliver_at) AS first_due"
     f" FROM {view} WHERE {{where}} AND last_attempt_at >= ? AND last_error <> ''"
@@ -203,6 +208,10 @@ class ChartQueries:
                 self._select(user, _CHART, scope.charted, begin, end, step_s=step_s),
                 self._select(user, _LATENESS, scope.charted, begin, now, step_s=step_s),
             )
+
+        with_errors = sorted({row["namespace"] for row in error_rows})
+        first_rows = await self._select(user, _FIRST_FAILURES, with_errors, begin, end)
+        error_rows = _use_first_failures(error_rows, first_rows)
 
         for query in _ERRORS_OF_OLD_TASKS:
             error_rows += await self._select(
@@ -364,6 +373,17 @@ def _estimate_quantile_ms(histogram: Sequence[tuple[int, int]], fraction: float)
             # Invert the formula of `_LATENESS`, which is FLOOR(2 * LOG2(lateness_ms + 1)).
             return round(2 ** ((bucket + 1) / 2) - 1)
     return 0
+
+
+def _use_first_failures(error_rows: Sequence[Row], first_rows: Sequence[Row]) -> list[Row]:
+    """Return `error_rows`, with the ``since`` of the row in `first_rows` for the same error and namespace."""
+    first_times = {(row["fingerprint"], row["namespace"]): row["since"] for row in first_rows}
+
+    rows: list[Row] = []
+    for row in error_rows:
+        since = first_times.get((row["error"], row["namespace"])) or row["since"]
+        rows.append({**row, "since": since})
+    return rows
 
 
 def _group_errors(rows: Sequence[Row]) -> list[ErrorGroup]:

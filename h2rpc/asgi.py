@@ -11,13 +11,14 @@ import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, MutableMapping
 from functools import partial
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 from urllib.parse import unquote
 
 import structlog
 
 from h2rpc.connection import Http2Connection
 from h2rpc.engine import ENHANCE_YOUR_CALM, INTERNAL_ERROR, Headers
+from h2rpc.memory_total import MemoryTotal
 from h2rpc.read_scheduler import REQUEST_S, Metered, Share
 
 Event = MutableMapping[str, Any]
@@ -26,8 +27,8 @@ Receive = Callable[[], Awaitable[Event]]
 Send = Callable[[Event], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
-MAX_UNREAD_BYTES = 512 << 20
-"""Process-wide limit on buffered request bodies, in bytes.
+UNREAD_BODIES: Final[MemoryTotal[Request]] = MemoryTotal(512 << 20)
+"""The process-wide limit on buffered request bodies.
 
 When it is exceeded, the request whose body has gone unread the longest is reset.
 """
@@ -51,9 +52,6 @@ class Request:
     """
 
     runs_application = True
-    _all_unread_bytes: ClassVar[int] = 0
-    _all_unread: ClassVar[dict[Request, int]] = {}
-    """Unread body bytes per request, with the least recently read request first."""
 
     def __init__(
         self,
@@ -122,7 +120,7 @@ class Request:
             if self._body or (not self._has_more_body and not self._end_delivered):
                 data = self._body[0] if len(self._body) == 1 else b"".join(self._body)
                 self._body.clear()
-                self._release_unread()
+                UNREAD_BODIES.release(self)
                 self._end_delivered = not self._has_more_body
 
                 if data:
@@ -214,7 +212,7 @@ class Request:
 
     def on_closed(self) -> int:
         self._is_closed = True
-        self._release_unread()
+        UNREAD_BODIES.release(self)
 
         if self._task is not None and not self._complete:
             self._connection.scheduler.cancellations.submit(partial(self._cancel, self._task))
@@ -250,21 +248,14 @@ class Request:
             self._connection.flush_soon()
 
     def _count_unread(self, more_bytes: int) -> None:
-        """Count received body data, and evict requests while `MAX_UNREAD_BYTES` is exceeded."""
-        Request._all_unread_bytes += more_bytes
-        Request._all_unread[self] = Request._all_unread.get(self, 0) + more_bytes
-
-        while Request._all_unread_bytes > MAX_UNREAD_BYTES:
-            slowest = next(iter(Request._all_unread))
+        """Count received body data, and evict requests while `UNREAD_BODIES` is exceeded."""
+        UNREAD_BODIES.add(self, more_bytes)
+        while (slowest := UNREAD_BODIES.pop_victim()) is not None:
             slowest._evict()
-
-    def _release_unread(self) -> None:
-        Request._all_unread_bytes -= Request._all_unread.pop(self, 0)
 
     def _evict(self) -> None:
         """Reset this stream to free memory for other requests. `on_closed` is called afterward."""
         self._is_closed = True
-        self._release_unread()
         self._connection.engine.reset(self._stream_id, ENHANCE_YOUR_CALM)
         self._connection.flush_soon()
 

@@ -10,13 +10,15 @@ from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from typing import ClassVar, Final, NamedTuple
 from urllib.parse import quote, unquote
-from weakref import WeakKeyDictionary, WeakMethod
+from weakref import WeakKeyDictionary, WeakMethod, ref
 
 from grpc import StatusCode
 
 from h2rpc.engine import Headers
+from h2rpc.memory_total import MemoryTotal
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 
@@ -26,8 +28,8 @@ PREFIX_BYTES: Final = 5
 Read as one integer, the prefix of an uncompressed message is its length. That of a compressed message is at
 least 2**32.
 """
-MAX_INCOMPLETE_BYTES = 512 << 20
-"""Process-wide limit on the bytes buffered for incomplete messages and unfinished requests."""
+INCOMPLETE_MESSAGES: Final[MemoryTotal[_BufferOwner]] = MemoryTotal(512 << 20)
+"""The process-wide limit on the bytes buffered for incomplete messages and unfinished requests."""
 _PROGRESS_BYTES: Final = 64 << 10
 """A parser makes progress whenever the size of its buffer crosses a multiple of this size."""
 _MAX_INLINE_DECOMPRESSED_BYTES: Final = 256 << 10
@@ -76,15 +78,16 @@ class MessageTooLarge(CallEnded):
     """The status of a call whose message exceeds the size limit."""
 
 
+@dataclass(slots=True, frozen=True, eq=False)
+class _BufferOwner:
+    """A parser with buffered data, and its call. Weak references let a finished call be freed."""
+
+    parser: ref[MessageParser]
+    on_evict: WeakMethod[EvictionCallback]
+
+
 class MessageParser:
     """An incremental parser that splits a body into gRPC messages and appends them to `complete`."""
-
-    _incomplete_bytes: ClassVar[int] = 0
-    """Total bytes buffered by all instances."""
-    _incomplete: ClassVar[WeakKeyDictionary[MessageParser, WeakMethod[EvictionCallback]]] = (
-        WeakKeyDictionary()
-    )
-    """Parsers with buffered data, starting with the one that has gone longest without progress."""
 
     def __init__(self, max_bytes: int, encoding: bytes = b"identity") -> None:
         self._max_bytes = max_bytes
@@ -93,12 +96,15 @@ class MessageParser:
         self._rest = bytearray()
         """The received part of the next message, including its prefix."""
         self._counted_bytes = 0
-        """This parser's part of `_incomplete_bytes`."""
+        """This parser's part of `INCOMPLETE_MESSAGES`."""
+        self._owner: _BufferOwner | None = None
+        """This parser's entry in `INCOMPLETE_MESSAGES`, or None if it has no part of it."""
         self._needed = PREFIX_BYTES
         """Minimum size of the next message in bytes, including its five-byte prefix."""
 
     def __del__(self) -> None:
-        MessageParser._incomplete_bytes -= self._counted_bytes
+        if self._owner is not None:
+            self._release()
 
     @property
     def is_truncated(self) -> bool:
@@ -134,23 +140,21 @@ class MessageParser:
         While the limit is exceeded, the call that has gone longest without progress is failed and its buffer
         is freed. That need not be the call whose data has just arrived.
         """
-        before_bytes = self._counted_bytes
-        self._counted_bytes = held_bytes
-        MessageParser._incomplete_bytes += held_bytes - before_bytes
-
-        # Removing and inserting a parser moves it to the end of the eviction order.
-        incomplete = MessageParser._incomplete
-        has_progressed = before_bytes // _PROGRESS_BYTES != held_bytes // _PROGRESS_BYTES
+        # Releasing and adding a parser moves it to the end of the eviction order.
+        has_progressed = self._counted_bytes // _PROGRESS_BYTES != held_bytes // _PROGRESS_BYTES
         if not held_bytes or has_progressed:
-            incomplete.pop(self, None)
+            self._release()
         if held_bytes:
-            incomplete.setdefault(self, WeakMethod(on_evict))
+            if self._owner is None:
+                self._owner = _BufferOwner(ref(self), WeakMethod(on_evict))
+            INCOMPLETE_MESSAGES.add(self._owner, held_bytes - self._counted_bytes)
+            self._counted_bytes = held_bytes
 
-        while incomplete and MessageParser._incomplete_bytes > MAX_INCOMPLETE_BYTES:
-            slowest = next(iter(incomplete))
-            weak_callback = incomplete.pop(slowest)
-            fail_call = weak_callback()  # This is None if the call no longer exists.
-            slowest._drop()
+        while (victim := INCOMPLETE_MESSAGES.pop_victim()) is not None:
+            slowest = victim.parser()
+            fail_call = victim.on_evict()
+            if slowest is not None:
+                slowest._drop()
 
             if slowest is self:
                 raise _overload_error()
@@ -160,7 +164,12 @@ class MessageParser:
     def _drop(self) -> None:
         self._rest.clear()
         self.complete.clear()
-        MessageParser._incomplete_bytes -= self._counted_bytes
+        self._release()
+
+    def _release(self) -> None:
+        if self._owner is not None:
+            INCOMPLETE_MESSAGES.release(self._owner)
+        self._owner = None
         self._counted_bytes = 0
 
     def _parse(self, data: bytes) -> None:

@@ -117,7 +117,7 @@ async def test_requests_without_a_token_are_reset_without_closing_their_proxys_c
 async def test_unread_responses_without_a_token_do_not_disconnect_a_slow_client_with_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(connection, "MAX_UNSENT_RESPONSE_BYTES", 15_000)
+    monkeypatch.setattr(connection.UNSENT_RESPONSES, "max_bytes", 15_000)
 
     def echo(*fields: tuple[bytes, bytes]) -> bytes:
         return windows(0) + start_call(1, b"Echo", *fields) + frame(DATA, 1, 1, message(b"e" * 10_000))
@@ -139,7 +139,7 @@ async def test_unread_responses_without_a_token_do_not_disconnect_a_slow_client_
 async def test_messages_that_wait_for_a_blocked_handler_count_against_the_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(grpc_messages, "MAX_INCOMPLETE_BYTES", 5_000)
+    monkeypatch.setattr(grpc_messages.INCOMPLETE_MESSAGES, "max_bytes", 5_000)
     async with serving(CONFIG) as listener, conversation(listener.port) as client:
         client.send(start_call(1, b"Chat", TOKEN))
         for _ in range(10):  # Messages that the handler has read no longer count.

@@ -139,7 +139,7 @@ async def test_stopping_the_server_fails_pending_calls_with_unavailable(
 async def test_complete_messages_of_unfinished_requests_count_toward_the_memory_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(grpc_messages, "MAX_INCOMPLETE_BYTES", 150_000)
+    monkeypatch.setattr(grpc_messages.INCOMPLETE_MESSAGES, "max_bytes", 150_000)
     complete = message(bytes(60_000))
     async with conversation(listener.port) as client:
         for stream in (1, 3, 5):
@@ -172,7 +172,7 @@ async def test_multiple_messages_are_rejected_and_non_grpc_requests_reach_the_ap
 async def test_oldest_unread_response_is_dropped_at_the_memory_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "MAX_UNSENT_RESPONSE_BYTES", 15_000)
+    monkeypatch.setattr(connection.UNSENT_RESPONSES, "max_bytes", 15_000)
     async with conversation(listener.port) as first, conversation(listener.port) as second:
         for client in (first, second):
             client.send(windows(0) + frame(HEADERS, END_HEADERS, 1, request(b"/test.Service/Ask")))

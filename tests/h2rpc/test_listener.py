@@ -225,7 +225,7 @@ async def test_mass_cancellation_does_not_close_the_connection(
 async def test_incomplete_messages_are_evicted_at_the_memory_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(grpc_messages, "MAX_INCOMPLETE_BYTES", 150_000)
+    monkeypatch.setattr(grpc_messages.INCOMPLETE_MESSAGES, "max_bytes", 150_000)
     started = message(bytes(1 << 20))[:60_000]
     async with conversation(listener.port) as client:
         for stream in (1, 3, 5):
@@ -566,7 +566,7 @@ async def test_slowest_reader_is_disconnected_when_send_buffers_are_full(
 
     The limit applies to all connections together. The other clients still receive their responses.
     """
-    monkeypatch.setattr(connection, "MAX_UNSENT_RESPONSE_BYTES", 2 * Pages.SIZE)
+    monkeypatch.setattr(connection.UNSENT_RESPONSES, "max_bytes", 2 * Pages.SIZE)
     pages = Pages()
     listener = Listener(pages, "127.0.0.1", 0)
     await listener.start()
@@ -589,7 +589,7 @@ async def test_stream_with_the_oldest_unread_body_is_reset_at_the_memory_limit(
 
     Unread data can accumulate because a handler may wait for a minute while its client keeps sending.
     """
-    monkeypatch.setattr(asgi, "MAX_UNREAD_BYTES", 25_000)
+    monkeypatch.setattr(asgi.UNREAD_BODIES, "max_bytes", 25_000)
     read, cancelled = asyncio.Event(), asyncio.Event()
 
     async def application(scope: Scope, receive: Receive, _send: Send) -> None:

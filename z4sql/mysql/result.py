@@ -14,6 +14,7 @@ from z4sql.mysql.values.types import Kind, ResultColumn, arrow_type
 from z4sql.mysql.values.warnings import Warnings
 
 _SMALL_BYTES: Final = 64 << 10
+_MAX_ENCODED_BYTES: Final = 4 << 20
 _VIEW_TYPES: Final = frozenset({pa.string_view(), pa.binary_view()})
 _VIEW: Final = np.dtype([("length", np.int32), ("location", "V12")])
 _OFFSET_BYTES: Final = 4
@@ -45,6 +46,18 @@ def _measure_column_bytes(column: pa.Array) -> int:
     if column.null_count:
         lengths = lengths[column.is_valid().to_numpy(zero_copy_only=False)]
     return int(lengths.sum()) + _OFFSET_BYTES * len(column)
+
+
+def split_batch(batch: pa.RecordBatch) -> list[pa.RecordBatch]:
+    """Split ``batch`` into slices of about `_MAX_ENCODED_BYTES` bytes.
+
+    Encoding a batch for the client copies it several times, so smaller slices reduce peak memory usage.
+    """
+    if batch.num_rows < 2 or size_bytes(batch) <= _MAX_ENCODED_BYTES:
+        return [batch]
+
+    rows_per_slice = max(batch.num_rows * _MAX_ENCODED_BYTES // size_bytes(batch), 1)
+    return [batch.slice(start, rows_per_slice) for start in range(0, batch.num_rows, rows_per_slice)]
 
 
 def build_batch(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> pa.RecordBatch:

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from tests.tasks.stores import add_tasks
-from z4sql.mysql.engine.engine import Engine
+from z4sql.mysql.engine.metadata import MetadataExtractor
 from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
     MIN_TIMESTAMP_US,
@@ -46,13 +46,9 @@ def machine(tmp_path: Path, cache: SegmentCache) -> Iterator[TaskMachine]:
 
 def read(machine: TaskMachine, cache: SegmentCache, *columns: str) -> tuple[pa.Table, int]:
     """Scan ``columns`` and return the rows and the number of rows that came from the cache."""
-    engine = Engine()
     before = cache.rows_found
-    try:
-        source = CachedSource(machine.store, None, cache, engine)
-        table = pa.Table.from_batches(source.scan(ScanRequest(EVERYTHING, columns)))
-    finally:
-        engine.close()
+    source = CachedSource(machine.store, None, cache, MetadataExtractor())
+    table = pa.Table.from_batches(source.scan(ScanRequest(EVERYTHING, columns)))
     return table, cache.rows_found - before
 
 

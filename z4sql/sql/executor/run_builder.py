@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 import pyarrow as pa
 
 from z4sql.mysql.context import StatementContext
-from z4sql.mysql.engine.engine import Engine
+from z4sql.mysql.engine.interface import QueryEngine, StreamedTable
+from z4sql.mysql.engine.metadata import MetadataExtractor
 from z4sql.mysql.errors import LimitExceeded, SqlError
 from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.mysql.lowering.statement import Lowered
@@ -90,9 +91,10 @@ class RunBuilder:
     All methods are synchronous, so that no write is applied while the query's scans are being opened.
     """
 
-    def __init__(self, replica: SqlReplica, engine: Engine, archive: ArchiveReader | None) -> None:
+    def __init__(self, replica: SqlReplica, engine: QueryEngine, archive: ArchiveReader | None) -> None:
         self._replica = replica
         self._engine = engine
+        self._extractor = MetadataExtractor()
         self._archive = archive
 
     def build_without_store(self, request: QueryRequest) -> QueryRun | CacheMiss:
@@ -192,7 +194,7 @@ class RunBuilder:
         limits = request.limits
 
         # The engine gets schedules and tasks as streams, and all other tables as complete Arrow tables.
-        relations: dict[str, object] = {}
+        relations: dict[str, pa.Table | StreamedTable] = {}
         truncated_tables: list[str] = []
         for name, use in query.lowered.sources.items():
             source: TableSource
@@ -267,10 +269,10 @@ class RunBuilder:
         """Return the source that reads tasks through the search index, the column cache or the store."""
         cached = None
         if AccessPath.COLUMN_CACHE in scan.paths:
-            cached = CachedSource(view.store, limits, view.segments, self._engine)
+            cached = CachedSource(view.store, limits, view.segments, self._extractor)
 
         if AccessPath.SEARCH_INDEX in scan.paths:
-            return SearchSource(view, limits, self._engine, cached)
+            return SearchSource(view, limits, self._extractor, cached)
         if cached is not None:
             return cached
         return TaskSource(view.store, limits, view.segments)

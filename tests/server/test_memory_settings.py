@@ -60,14 +60,15 @@ def test_smallest_budget_limits_the_caches_without_changing_results(peer: PeerPr
     with Client(peer.service_address) as client:
         # An eviction can leave the log's cache empty, and the SQL process reports once per second.
         # A task in the queried namespace would invalidate its cached segment.
-        caches = (("peer", "raft_log"), ("sql", "column_cache"))
+        caches = (("peer", "raft_log"), ("sql", "column_cache"), ("sql", "engine_processes"))
         uses = wait_for(
             lambda: client.create("m") and all(map((found := read_memory(peer)).get, caches)) and found,
-            "entries in both caches",
+            "entries in both caches, and a measurement of the engine processes",
         )
     assert 0 < uses["peer", "raft_log"] < 10e6
     assert uses["sql", "column_cache"] <= SIZES.column_cache_bytes
     assert 0 < uses["sql", "block_cache"] <= 2 * SIZES.block_cache_bytes
+    assert 10e6 < uses["sql", "engine_processes"] < 150e6
     assert uses["peer", "other"] > 0 and uses["sql", "other"] > 0
 
 

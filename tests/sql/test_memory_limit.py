@@ -1,4 +1,4 @@
-"""No expression makes the SQL process grow by more than the memory limit, measured on a real process."""
+"""No expression makes the SQL process or an engine process grow by more than the memory limit."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ import pytest
 
 from tests.mysql.reference.comparison import MySqlRunner, Z4Runner
 from tests.sql.feeding_peer import FeedingPeer, sql_process
+from tests.sql.process_tree import list_descendants
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.mysql.values.signatures import SIGNATURES, Signature
+from z4sql.runtime.memory import measure_private_bytes
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.formats.model import NewTask
 
@@ -32,7 +34,6 @@ MARGIN_MB = 96
 
 It allows for parsing and planning the statement, and for allocators that reserve memory in large blocks.
 """
-BACKSTOP_MB = 1_024
 TASKS = "tasks WHERE namespace = 'n' AND deliver_at > '2000-01-01'"
 MEGABYTE = "(SELECT CONCAT(REPEAT('a', 1000000), RAND() < 2) AS s) long_"
 SHARED = "COALESCE(NULLIF(LEFT(id, 0), ''), s)"
@@ -41,10 +42,9 @@ row.
 """
 CASELESS_ID = "id COLLATE utf8mb4_0900_ai_ci"
 LOOKUP = f"SELECT id FROM {TASKS} LIMIT 1"
-UNACCOUNTED = f"SELECT COUNT(DISTINCT {SHARED} COLLATE utf8mb4_0900_ai_ci) FROM {MEGABYTE}, {TASKS}"
-"""A query that only the kernel's limit stops, because the engine does not check its grouping keys."""
-EXHAUSTION_CODES = (1104, 1105, 2006, 2013)
-"""The errors of a query whose allocation fails (1104 and 1105) or whose process aborts (2006 and 2013)."""
+LONG_KEYS = f"SELECT COUNT(DISTINCT {SHARED} COLLATE utf8mb4_0900_ai_ci) FROM {MEGABYTE}, {TASKS}"
+"""A query whose memory DuckDB's own limit does not count."""
+SMALL_AGGREGATE = f"SELECT MAX(HEX(id)) FROM {TASKS}"
 
 
 def nest(pattern: str, inner: str, depth: int) -> str:
@@ -111,6 +111,7 @@ ATTACKS = {
     "variable per row": f"SELECT MAX(CONCAT(@big, id)) FROM {TASKS}",
     "variable as parameters": f"EXECUTE wide USING {many('@big', 2000)}",
     "planner constant": f"SELECT id FROM {TASKS} AND deliver_at < {nest('HEX({})', '1', 40)}",
+    "grouping keys": LONG_KEYS,
     "comparison": f"SELECT COUNT(*) FROM {MEGABYTE}, {TASKS} AND {SHARED} = {CASELESS_ID}",
     "between": f"SELECT COUNT(*) FROM {MEGABYTE}, {TASKS} AND {SHARED} BETWEEN 'a' AND {CASELESS_ID}",
     "in list": f"SELECT COUNT(*) FROM {MEGABYTE}, {TASKS} AND {SHARED} IN ('a', {CASELESS_ID})",
@@ -128,6 +129,7 @@ QUICK_ATTACKS = (
     "json paths",
     "long result",
     "comparison",
+    "grouping keys",
 )
 
 
@@ -135,6 +137,7 @@ class Server:
     """A connection to a SQL process whose memory is measured."""
 
     def __init__(self, port: int, process_id: int) -> None:
+        self._process_id = process_id
         self._proc = Path(f"/proc/{process_id}")
         self._connection = pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4")
 
@@ -153,12 +156,24 @@ class Server:
         return 0
 
     async def run(self, sql: str) -> tuple[int, int]:
-        """Return the statement's error code (0 for none) and the peak growth of the process in MB."""
+        """Return the statement's error code (0 for none) and the largest growth of a process in MB."""
         (self._proc / "clear_refs").write_text("5")  # Resets the peak.
         before_mb = self._status_mb("VmRSS")
-        code = await asyncio.to_thread(self.execute, sql)
+        template, *engines = list_descendants(self._process_id)
+        start_bytes = {pid: measure_private_bytes(pid) for pid in engines}
+
+        # The peak of an engine process disappears when it is killed, so it must be sampled.
+        execution = asyncio.create_task(asyncio.to_thread(self.execute, sql))
+        engine_bytes = 0
+        while not execution.done():
+            for pid in list_descendants(template):
+                base_bytes = start_bytes.get(pid) or measure_private_bytes(template)
+                engine_bytes = max(engine_bytes, measure_private_bytes(pid) - base_bytes)
+            await asyncio.wait([execution], timeout=0.005)
+
+        code = execution.result()
         assert code not in (1105, 2006, 2013), f"error {code}: {sql[:200]}"
-        return code, self._status_mb("VmHWM") - before_mb
+        return code, max(self._status_mb("VmHWM") - before_mb, engine_bytes >> 20)
 
 
 async def prepare(peer: FeedingPeer, supervisor: SqlSupervisor) -> tuple[Server, Server]:
@@ -175,7 +190,7 @@ async def prepare(peer: FeedingPeer, supervisor: SqlSupervisor) -> tuple[Server,
     for sql in (
         "SET z4_consistency = 'linearizable', max_execution_time = 0, @big = REPEAT('a', 1000000)",
         f"PREPARE wide FROM 'SELECT {many('?', 2000)}'",
-        f"SELECT MAX(HEX(id)) FROM {TASKS}",
+        SMALL_AGGREGATE,
     ):
         assert (await server.run(sql))[0] == 0, sql
     return server, other
@@ -247,46 +262,17 @@ async def test_every_function_stays_within_memory_limit(tmp_path: Path, step: in
     assert not exceeded
 
 
-async def test_unaccounted_allocation_fails_at_the_kernel_limit(tmp_path: Path) -> None:
-    """The kernel's limit stops a query whose memory z4 does not track, and both connections stay usable."""
-    async with serve(tmp_path, SMALL_LIMIT_MB) as (server, other):
-        code, growth_mb = await server.run(UNACCOUNTED)
-        assert code == 1104
-        assert growth_mb <= SMALL_LIMIT_MB + BACKSTOP_MB + MARGIN_MB
+async def test_query_that_exceeds_the_limit_fails_while_concurrent_queries_succeed(tmp_path: Path) -> None:
+    async with serve(tmp_path, SMALL_LIMIT_MB) as (server, other), asyncio.timeout(HANG_TIMEOUT_S):
+        for sql in (LONG_KEYS, ATTACKS["group_concat of columns"], ATTACKS["json parser"]):
+            attack = asyncio.create_task(server.run(sql))
+            while not attack.done():
+                assert await asyncio.to_thread(other.execute, LOOKUP) == 0
+                assert await asyncio.to_thread(other.execute, SMALL_AGGREGATE) == 0
 
-        assert (await other.run(LOOKUP))[0] == 0
-        assert (await server.run(f"SELECT MAX(HEX(id)) FROM {TASKS}"))[0] == 0
-
-
-async def test_sql_recovers_when_concurrent_queries_reach_the_kernel_limit(tmp_path: Path) -> None:
-    """No query hangs when the process has no memory left, and SQL is available again afterward.
-
-    The limit applies to the whole process, so the kernel can reject an allocation of any running query. If
-    RocksDB made that allocation, the process aborts and the peer restarts it (docs/reference/limits.md).
-    """
-    async with sql_process(tmp_path, memory_limit_mb=SMALL_LIMIT_MB) as (peer, supervisor):
-        server, other = await prepare(peer, supervisor)
-
-        async with asyncio.timeout(HANG_TIMEOUT_S):
-            attack = asyncio.create_task(asyncio.to_thread(server.execute, UNACCOUNTED))
-            other_code = 0
-            while other_code == 0 and not attack.done():
-                other_code = await asyncio.to_thread(other.execute, LOOKUP)
-            assert other_code in (0, *EXHAUSTION_CODES)
-            assert await attack in EXHAUSTION_CODES
-
-            while not await asyncio.to_thread(can_query, supervisor.port):
-                await asyncio.sleep(0.05)
-        assert supervisor.restarts <= 1
-
-
-def can_query(port: int) -> bool:
-    """Return whether a new connection can read a task."""
-    try:
-        with pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4") as connection:
-            return connection.cursor().execute(LOOKUP) == 1
-    except pymysql.MySQLError:
-        return False
+            code, _ = await attack
+            assert code == 1104
+            assert await asyncio.to_thread(server.execute, SMALL_AGGREGATE) == 0
 
 
 @pytest.mark.scenario

@@ -18,6 +18,7 @@ import pytest
 
 from tests.sql.feeding_peer import FeedingPeer, sql_process
 from tests.sql.planner_tables import us
+from tests.sql.process_tree import list_descendants, measure_cpu_s
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.sql import watchdog
@@ -35,6 +36,22 @@ QUESTION = (
     "AND deliver_at BETWEEN '2022-04-16' AND '2022-04-17' "
     "AND JSON_EXTRACT(metadata,'$.user_id')='newuser@example.com'"
 )
+
+WITH_ENDLESS_PLANNING = """
+import sys, threading
+
+import z4sql.sql.__main__ as entry_point
+from z4sql.sql.executor.executor import MAX_SHORT_CHARACTERS, QueryService
+
+def build_query(self, query, text, *arguments, original=QueryService._build_query):
+    if len(text) > MAX_SHORT_CHARACTERS:
+        threading.Event().wait()
+    return original(self, query, text, *arguments)
+
+QueryService._build_query = build_query
+sys.exit(entry_point.main())
+"""
+"""A SQL process that never finishes planning a long statement. Planning cannot be interrupted."""
 
 
 async def run_sql(port: int, *statements: str) -> list[tuple[object, ...]]:
@@ -186,8 +203,9 @@ async def test_frozen_process_and_one_that_ignores_a_timeout_are_restarted(
             on_event(self, message)
 
     monkeypatch.setattr(watchdog, "_CANCELLATION_TIMEOUT_S", 0)
-    search = "SELECT REPEAT('a', 4000000) LIKE CONCAT('%', REPEAT('a_', 20000), 'b%')"
+    search = f"{QUESTION} AND id <> '{'a' * 5_000}'"
     async with sql_process(tmp_path) as (peer, supervisor):
+        supervisor._command = (sys.executable, "-c", WITH_ENDLESS_PLANNING)
         await run_sql(supervisor.port, QUESTION)
         monkeypatch.setattr(Watchdog, "on_event", freeze_after_opening)
         peer.feed.renew()
@@ -240,7 +258,7 @@ async def test_process_writes_only_json_logs_on_shutdown(
     assert all(line.startswith("{") for line in output.splitlines()), output
 
 
-async def test_process_exits_cleanly_during_a_query_that_cannot_be_canceled(
+async def test_process_exits_cleanly_during_a_query_that_duckdb_cannot_interrupt(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     # DuckDB does not check for interruptions within one call of a function.
@@ -248,10 +266,12 @@ async def test_process_exits_cleanly_during_a_query_that_cannot_be_canceled(
     async with sql_process(tmp_path) as (_, supervisor):
         process = supervisor._process
         assert process is not None
-        with pytest.raises(pymysql.OperationalError, match="3024"):
-            await run_sql(supervisor.port, "SET max_execution_time = 2000", search)
+        running = asyncio.create_task(run_sql(supervisor.port, search))
+        await until(lambda: any(measure_cpu_s(pid) > 0.2 for pid in list_descendants(process.pid)[1:]))
+    with pytest.raises(pymysql.OperationalError):
+        await running
+
     output = capfd.readouterr().err
-    assert "query_cancel_timed_out" in output
     assert all(line.startswith("{") for line in output.splitlines()), output
     assert process.returncode == 0
 

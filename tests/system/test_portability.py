@@ -78,6 +78,11 @@ def test_peer_stores_delivers_and_queries_tasks_without_linux_only_calls(tmp_pat
                 return cursor.fetchall()
 
             assert wait_for(query_done_tasks, "the finished task") == ((task_id,),)
+
+            # This query needs an engine process, which is spawned instead of forked.
+            cursor = connection.cursor()
+            cursor.execute("SELECT MAX(UPPER(name)) FROM namespaces WHERE name = 'mail'")
+            assert cursor.fetchall() == (("MAIL",),)
         ballast = peer.directory / "db" / "ballast"
         wait_for(lambda: ballast.exists() and ballast.stat().st_blocks, "an allocated ballast file")
         assert peer.stop() == 0

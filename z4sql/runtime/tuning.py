@@ -6,6 +6,7 @@ Entry points import this module before any library, so it must stay cheap to imp
 from __future__ import annotations
 
 import gc
+import os
 import signal
 import sys
 from collections.abc import Iterator
@@ -93,10 +94,16 @@ def _retain_freed_memory() -> None:
             return
 
 
-def exit_with_parent() -> None:
-    """Request SIGTERM from the kernel when the parent process exits. This has an effect only on Linux."""
+def disable_library_threads() -> None:
+    """Prevent NumPy and Arrow from starting threads when they are imported, so that the process can fork."""
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"
+    os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
+
+
+def exit_with_parent(number: signal.Signals = signal.SIGTERM) -> None:
+    """Request a signal from the kernel when the parent process exits. This has an effect only on Linux."""
     if sys.platform.startswith("linux"):
         import ctypes
 
         with suppress(OSError, AttributeError):
-            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
+            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number)

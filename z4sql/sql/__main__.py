@@ -5,11 +5,17 @@ from __future__ import annotations
 import os
 import sys
 
-from z4sql.runtime.tuning import ImportBlocker, exit_with_parent, pause_garbage_collection
+from z4sql.runtime.tuning import (
+    ImportBlocker,
+    disable_library_threads,
+    exit_with_parent,
+    pause_garbage_collection,
+)
 
 if __name__ == "__main__":
     # The imports take seconds, during which this process must not keep the SQL port of a killed peer open.
     exit_with_parent()
+    disable_library_threads()
 # The block is permanent because pyarrow imports pandas only when it creates its first array.
 sys.meta_path.insert(0, ImportBlocker("pandas", "rich"))
 with pause_garbage_collection():

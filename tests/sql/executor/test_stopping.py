@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -25,7 +22,6 @@ from z4sql.mysql.errors import SqlError, TimedOut
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.admission import QuerySlots
 from z4sql.sql.executor.executor import QueryService, QuerySettings
-from z4sql.sql.supervisor import ALLOCATOR_ENVIRONMENT
 
 pytestmark = pytest.mark.system
 
@@ -242,32 +238,3 @@ async def test_query_releases_its_slot_when_no_thread_can_start(
                 await run_query(service, f"SELECT COUNT(*) FROM tasks a, tasks b WHERE {BOTH}")
         assert rejected.value.code == 1135
     assert copy.readers == 0
-
-
-def test_engine_releases_memory_after_a_query() -> None:
-    """The engine returns its memory to the operating system after a query.
-
-    Otherwise over a gigabyte of unused memory would permanently count against the memory limit of the
-    process.
-    """
-    program = """
-import re
-from pathlib import Path
-from z4sql.mysql.engine.engine import Engine
-
-def taken_mb():
-    return int(re.search(r"VmData:\\s+(\\d+)", Path("/proc/self/status").read_text())[1]) >> 10
-
-engine = Engine()
-before_mb = taken_mb()
-for _ in range(3):
-    running = engine.run("select sum(length(repeat('x'||range::varchar, 100000))) from range(2000)", {})
-    list(running.batches())
-    running.close()
-print(taken_mb() - before_mb)
-"""
-    command = [sys.executable, "-c", program]
-    ran = subprocess.run(
-        command, env=os.environ | ALLOCATOR_ENVIRONMENT, capture_output=True, timeout=HANG_TIMEOUT_S
-    )
-    assert int(ran.stdout) < 700, ran.stderr.decode()

@@ -6,11 +6,12 @@ import duckdb
 
 
 def open_database(memory_limit_mb: int) -> duckdb.DuckDBPyConnection:
-    """Return an empty database that works in the calling thread. Call `lock_database` before its use."""
+    """Return an empty database that starts no threads. Call `lock_database` before its use."""
     connection = duckdb.connect(
         ":memory:",
         config={
             "threads": 1,
+            "async_threads": 0,
             "memory_limit": f"{memory_limit_mb}MB",
             "temp_directory": "",
             "autoload_known_extensions": False,

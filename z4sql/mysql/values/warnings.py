@@ -55,6 +55,12 @@ class Warnings:
         for _, message in zip(range(stored_count), messages, strict=False):
             self.conditions.append(RaisedCondition(code, message))
 
+    def extend(self, conditions: Sequence[RaisedCondition], count: int) -> None:
+        """Record ``count`` warnings of another process, which has stored only ``conditions``."""
+        self.count += count
+        capacity = self._max_stored - len(self.conditions)
+        self.conditions += conditions[:capacity]
+
     def precede(self, conditions: Sequence[RaisedCondition]) -> None:
         """Insert ``conditions`` before all warnings recorded so far."""
         self.count += len(conditions)

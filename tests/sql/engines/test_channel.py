@@ -1,0 +1,44 @@
+"""Tests that rows cross the channel unchanged, and that their copies stay small."""
+
+from __future__ import annotations
+
+import socket
+
+import pyarrow as pa
+import pytest
+
+from z4sql.sql.engines.channel import Channel, ChannelClosed, Rows, replace_views, split_views
+
+
+def test_view_column_is_sent_without_the_other_values_of_its_buffers() -> None:
+    values = ["the value of another tenant", "a value that is long enough", None]
+    batch = pa.record_batch({"text": pa.array(values, pa.string_view())}).slice(1)
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        Channel(ours).send(Rows(), batch)
+        assert b"another tenant" not in theirs.recv(1 << 16, socket.MSG_PEEK)
+        _, rows = Channel(theirs).receive()
+
+    assert rows.schema == replace_views(batch.schema)
+    assert rows["text"].to_pylist() == values[1:]
+
+
+def test_repeated_long_value_is_copied_in_small_slices() -> None:
+    long = pa.array([bytes(1 << 20)], pa.binary_view())
+    column = pa.concat_arrays([pa.array([b"short"] * 5_000, pa.binary_view()), *[long] * 100])
+    batch = pa.record_batch({"payload": column, "position": range(len(column))})
+
+    slices = list(split_views(batch))
+    assert [position for part in slices for position in part["position"].to_pylist()] == list(range(5_100))
+    assert max(part.cast(replace_views(part.schema)).nbytes for part in slices) < 5 << 20
+
+
+def test_incomplete_message_is_reported_as_a_closed_channel() -> None:
+    ours, theirs = socket.socketpair()
+    with theirs:
+        with ours:
+            ours.sendall(b"\1")
+        with pytest.raises(ChannelClosed):
+            Channel(theirs).receive()
+        with pytest.raises(ChannelClosed):
+            Channel(theirs).send(Rows())

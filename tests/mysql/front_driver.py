@@ -11,8 +11,8 @@ import pyarrow as pa
 import pytest
 from sqlglot import exp
 
+from tests.mysql.local_engine import LocalEngine
 from z4sql.mysql.context import StatementContext
-from z4sql.mysql.engine.engine import Engine
 from z4sql.mysql.errors import ReplicaUnavailable, SqlError, mysql_error
 from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.mysql.result import Ok, Result, ResultSet
@@ -66,8 +66,8 @@ class NoCopy:
 
 
 @cache
-def engine() -> Engine:
-    return Engine()
+def engine() -> LocalEngine:
+    return LocalEngine()
 
 
 def reads_tasks(query: exp.Expression) -> bool:

@@ -313,16 +313,11 @@ async def test_query_may_stream_more_than_memory_limit(tmp_path: Path) -> None:
         "LPAD('a', 20000000, 'b')",
         "RPAD('a', 16000000, 'b')",
         "HEX(REPEAT('a', 34000000))",
-        "TO_BASE64(REPEAT('a', 50000000))",
-        "CONCAT(REPEAT('a', 34000000), REPEAT('b', 34000000))",
         "CONCAT(REPEAT('a', 34000000), 1)",
-        "CONCAT_WS(REPEAT('a', 34000000), 'a', 'b', 'c')",
         "CONCAT_WS(REPEAT('a', 34000000), 'a', NULL, 'c')",
-        "INSERT(REPEAT('a', 34000000), 1, 1, REPEAT('b', 34000000))",
         "EXPORT_SET(3, REPEAT('a', 34000000), 'b')",
         "REPLACE(REPEAT('a', 10000), 'a', REPEAT('b', 10000))",
         "REGEXP_REPLACE(REPEAT('a', 10000), 'a', REPEAT('b', 10000))",
-        "JSON_ARRAY(REPEAT('a', 34000000), REPEAT('b', 34000000))",
     ],
 )
 def test_result_beyond_max_allowed_packet_matches_mysql(

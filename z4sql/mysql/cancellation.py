@@ -1,17 +1,21 @@
-"""Tracks the threads that continue to work for a statement after its cancellation or timeout."""
+"""Tracks the threads that continue to work for a statement after its cancellation or timeout.
+
+Planning and scans run in threads of the SQL process, which cannot be killed. The watchdog restarts the
+process if one of them continues for too long.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
 from z4sql.mysql.errors import Interrupted
 
-_INTERRUPT_INTERVAL_S: Final = 0.1
+_CHECK_INTERVAL_S: Final = 0.1
 
 _cancelled: Final[set[ThreadWork]] = set()
 """The canceled work that was still running at its last check."""
@@ -55,16 +59,13 @@ class ThreadWork:
         _current.work = self._outer_work
         self.is_running = False
 
-    def cancel(self, interrupt: Callable[[], None] | None = None) -> None:
-        """Cancel the work, and call ``interrupt`` periodically until it has ended.
-
-        One call is not enough, because the engine discards an interrupt that arrives while a query starts.
-        """
+    def cancel(self) -> None:
+        """Cancel the work, and measure its delay until it has ended."""
         if not self._is_cancelled:
             self._is_cancelled = True
             self._checked_at_s = time.monotonic()
             _cancelled.add(self)
-            self._interrupt_until_ended(interrupt)
+            self._check_until_ended()
 
     def measure_delay_s(self) -> float:
         """Return how long the work has continued since its cancellation, excluding external waits.
@@ -75,7 +76,7 @@ class ThreadWork:
             return self._delay_s
         return self._delay_s + time.monotonic() - self._checked_at_s
 
-    def _interrupt_until_ended(self, interrupt: Callable[[], None] | None) -> None:
+    def _check_until_ended(self) -> None:
         if not self.is_running:
             _cancelled.remove(self)
             return
@@ -83,9 +84,7 @@ class ThreadWork:
         self._delay_s = self.measure_delay_s()
         self._checked_at_s = time.monotonic()
 
-        asyncio.get_running_loop().call_later(_INTERRUPT_INTERVAL_S, self._interrupt_until_ended, interrupt)
-        if interrupt is not None:
-            interrupt()
+        asyncio.get_running_loop().call_later(_CHECK_INTERVAL_S, self._check_until_ended)
 
 
 @contextmanager

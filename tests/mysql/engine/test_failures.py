@@ -13,7 +13,6 @@ from z4sql.mysql.engine.engine import Engine
 from z4sql.mysql.errors import LimitExceeded, SqlError
 from z4sql.sql.executor.query_run import ScannedRelation
 from z4sql.sql.planner.requests import ScanRequest
-from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.sources.store_scan import TaskSource
 
 OVERFLOW = "select 9223372036854770000 + range as n from range({rows})"
@@ -87,7 +86,7 @@ def test_batch_with_mismatched_type_is_rejected(tmp_path: Path) -> None:
     Without this check, the engine would return wrong rows, or crash the process on a text column.
     """
     engine, store = Engine(), Store.open(tmp_path / "store", wal=False)
-    relation = ScannedRelation(_OtherNumbers(store), ScanRequest((), ("lateness_ms",)), QueryLimits())
+    relation = ScannedRelation(_OtherNumbers(store), ScanRequest((), ("lateness_ms",)))
     with pytest.raises(SqlError):
         run(engine, "select lateness_ms from tasks", tasks=relation)
     assert run(engine, "select 1") == 1

@@ -171,7 +171,7 @@ def test_forked_processes_have_different_random_numbers(engines: Engines) -> Non
 def test_process_that_has_grown_is_not_reused(engines: Engines) -> None:
     pid = engines.find_next_pid()
     # The allocator retains the memory of these strings after the query.
-    sql = "select count(my_backwards(repeat(range::varchar, 30000)::blob)) from range(1000, 1300)"
+    sql = "select count(my_backwards(repeat(range::varchar, 30000))) from range(1000, 1300)"
     assert engines.run(sql) == [(300,)]
     wait_for(lambda: has_exited(pid), "the exit of the process")
 
@@ -241,7 +241,7 @@ def test_spawned_processes_are_limited_and_stopped_as_on_macos(monkeypatch: pyte
     with start_engines(StartMethod.SPAWN) as spawned, ThreadPoolExecutor(1) as thread:
         assert spawned.run("select sum(n)::int from numbers", numbers=Numbers(4)) == [(18_000,)]
 
-        # The string fits the kernel's limit, and DuckDB does not count it. Only the process's check ends this.
+        # The string fits the kernel's limit, and DuckDB does not count it. The process itself must stop.
         long_text = f"select repeat(range::varchar, {(LIMIT_MB + 10) << 20}) as text from range(1)"
         with pytest.raises(SqlError) as failure:
             spawned.run(f"select my_sleep(strlen(text)) from ({long_text})")

@@ -26,6 +26,7 @@ from h2rpc.sockets import listening_sockets, socket_name
 from raftcore import StoreSnapshot
 from tests.celery_payloads import celery_payload
 from tests.mysql.front_driver import rows_of
+from tests.mysql.local_engine import LocalEngine
 from tests.sql.scan.search_world import FIRST_US, SECOND_US, SearchWorld
 from tests.sql.searches import SCALARS, VALUES, prefer_index, quote
 from tests.sql.service import DirectCopy, run_query
@@ -33,7 +34,6 @@ from tests.tasks.search_index import catch_up
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import Grant
 from z4sql.mysql.context import ResourceLimits, StatementContext
-from z4sql.mysql.engine.engine import Engine
 from z4sql.mysql.errors import SqlError
 from z4sql.mysql.parser.grammar import parse
 from z4sql.mysql.result import ResultSet
@@ -305,7 +305,7 @@ async def test_prepared_lookup_is_compiled_once_and_needs_no_engine(
     front = Front(world.service, Z4Catalog(), ConnectionRegistry(), lambda: world.log.now_us)
     session = front.open_session(1, "root", "localhost", "z4", {})
     await front.execute(session, "SET sql_select_limit = 200")
-    monkeypatch.delattr(Engine, "run")
+    monkeypatch.setattr(LocalEngine, "run", None)
     sql = form.replace("?", "'x'")
     steps = await world.service.explain(parse(sql), sql, StatementContext(0), analyze=True)
     assert [step.split()[0] for step, detail in steps if "direct lookup" in detail] == ["access", "used"]

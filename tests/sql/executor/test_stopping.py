@@ -11,13 +11,13 @@ from typing import ParamSpec, TypeVar
 
 import pytest
 
+from tests.mysql.local_engine import LocalEngine, LocalQuery
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import open_machine
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.mysql.cancellation import measure_cancellation_delay_s
 from z4sql.mysql.context import ResourceLimits, StatementContext
-from z4sql.mysql.engine.engine import Engine, RunningQuery
 from z4sql.mysql.errors import SqlError, TimedOut
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.admission import QuerySlots
@@ -63,7 +63,7 @@ def served(tmp_path: Path) -> Iterator[tuple[QueryService, DirectCopy]]:
 def stage(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stage]:
     held = Stage()
     if request.param == "bind":
-        monkeypatch.setattr(RunningQuery, "batches", held.before(RunningQuery.batches))
+        monkeypatch.setattr(LocalQuery, "batches", held.before(LocalQuery.batches))
     else:
         monkeypatch.setattr(
             compiled_query, request.param, held.before(getattr(compiled_query, request.param))
@@ -103,31 +103,6 @@ async def test_killed_statement_returns_while_its_work_is_blocked(
     await until(lambda: not measure_cancellation_delay_s())
 
 
-@pytest.mark.parametrize(
-    "template",
-    ["{}", "SELECT id FROM tasks WHERE namespace = 'n' AND deliver_at > NOW() - INTERVAL ({}) DAY"],
-)
-async def test_kill_is_repeated_when_the_engine_discards_it(
-    served: tuple[QueryService, DirectCopy], monkeypatch: pytest.MonkeyPatch, template: str
-) -> None:
-    stage, ended, close = Stage(), threading.Event(), RunningQuery.close
-
-    def execute(running: RunningQuery) -> object:
-        return stage.before(running._cursor.sql(running._sql).to_arrow_reader)()
-
-    monkeypatch.setattr(RunningQuery, "_execute", execute)
-    monkeypatch.setattr(RunningQuery, "close", lambda running: (close(running), ended.set()))
-    numbers = "WITH RECURSIVE r AS (SELECT 1 AS n UNION ALL SELECT n + 1 FROM r WHERE n < 900)"
-    sql = template.format(f"{numbers} SELECT SUM(a.n * b.n + c.n) FROM r a, r b, r c, r d")
-    context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=0))
-    waiting = asyncio.create_task(run_query(served[0], sql, context))
-    await _reached(stage)
-    waiting.cancel()
-    await asyncio.wait([waiting])
-    stage.let_go.set()
-    await until(ended.is_set)
-
-
 async def test_kill_is_not_lost_when_a_slot_becomes_free_at_the_same_time() -> None:
     for iterations in range(4):
         admission = QuerySlots(1, 1)
@@ -157,8 +132,8 @@ async def test_slow_constant_evaluation_stops_when_the_query_times_out(
     served: tuple[QueryService, DirectCopy], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended = threading.Event()
-    close = RunningQuery.close
-    monkeypatch.setattr(RunningQuery, "close", lambda running: (close(running), ended.set()))
+    close = LocalQuery.close
+    monkeypatch.setattr(LocalQuery, "close", lambda running: (close(running), ended.set()))
     numbers = "WITH RECURSIVE r AS (SELECT 1 AS n UNION ALL SELECT n + 1 FROM r WHERE n < 900)"
     count = f"{numbers} SELECT SUM(a.n * b.n + c.n) FROM r a, r b, r c, r d"
     sql = f"SELECT id FROM tasks WHERE namespace = 'n' AND deliver_at > NOW() - INTERVAL ({count}) SECOND"
@@ -170,16 +145,16 @@ async def test_slow_constant_evaluation_stops_when_the_query_times_out(
 
 
 @pytest.mark.parametrize(
-    ("owner", "method"), [(Engine, "run"), (RunningQuery, "batches"), (RunningQuery, "close")]
+    ("owner", "method"), [(LocalEngine, "run"), (LocalQuery, "batches"), (LocalQuery, "close")]
 )
 async def test_kill_takes_effect_just_before_and_after_a_constant_is_evaluated(
     served: tuple[QueryService, DirectCopy], monkeypatch: pytest.MonkeyPatch, owner: type, method: str
 ) -> None:
     """The evaluation is quick, and the test counts it, because a missed kill would leave it running."""
     stage, work, executed, ended = Stage(), getattr(owner, method), [], threading.Event()
-    read, close = RunningQuery._reader, RunningQuery.close
-    monkeypatch.setattr(RunningQuery, "_reader", lambda running: (read(running), executed.append(1))[0])
-    monkeypatch.setattr(RunningQuery, "close", lambda running: (close(running), ended.set()))
+    read, close = LocalQuery._reader, LocalQuery.close
+    monkeypatch.setattr(LocalQuery, "_reader", lambda running: (read(running), executed.append(1))[0])
+    monkeypatch.setattr(LocalQuery, "close", lambda running: (close(running), ended.set()))
     if method == "close":
         monkeypatch.setattr(owner, method, lambda running: (close(running), stage.before(ended.set)()))
     else:

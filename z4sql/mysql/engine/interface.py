@@ -26,7 +26,11 @@ class EngineQuery(Protocol):
     """A query in the engine. One thread iterates over `batches`, and any thread may call `cancel`."""
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        """Execute the query and yield the batches of its result. Raise `SqlError` if it fails."""
+        """Execute the query and yield the batches of its result.
+
+        Raises:
+            SqlError: If the query fails. An error of a `StreamedTable` is raised unchanged.
+        """
 
     def cancel(self) -> None:
         """Stop the query, even if it has not started. `batches` then raises `Interrupted`."""

@@ -549,8 +549,7 @@ Their arguments are evaluated for many rows, so they cannot be evaluated once an
 MAX_SIZE: Final = 150_000
 """Maximum size of a statement in tokens, which DuckDB can prepare in one or two seconds.
 
-The limit is needed because DuckDB does not count the memory used for macro expansion, and cannot be
-interrupted during it.
+The expansion of macros needs much time and memory, so a larger statement is rejected with a clear error.
 """
 
 

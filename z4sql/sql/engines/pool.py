@@ -16,7 +16,7 @@ import structlog
 
 from raftcore import JobGuard
 from z4sql.mysql.engine.interface import Sources
-from z4sql.mysql.errors import Interrupted, LimitExceeded, SqlError
+from z4sql.mysql.errors import Interrupted, SqlError
 from z4sql.mysql.lowering.functions.deferred_values import deferred_source
 from z4sql.mysql.memory import out_of_memory
 from z4sql.mysql.values.warnings import Warnings, current_warnings
@@ -180,14 +180,14 @@ class EnginePool:
         if query.stop_reason is not None:
             return query.stop_reason
         if code == ExitCode.OUT_OF_MEMORY:
-            return self._create_memory_error()
+            return out_of_memory(self._memory_limit_mb)
 
         cause = "exited together with its template process" if code is None else describe_exit(code)
         _log.error("engine_process_exited", pid=loan.process.pid, cause=cause, query_bytes=loan.growth_bytes)
 
         is_near_limit = loan.growth_bytes >= _NEAR_LIMIT_FRACTION * (self._memory_limit_mb << 20)
         if is_near_limit and code is not None and -code in _ALLOCATION_SIGNALS:
-            return self._create_memory_error()
+            return out_of_memory(self._memory_limit_mb)
         return SqlError(f"The query failed because its engine process {cause}. Retrying is safe")
 
     def _take_idle(self) -> EngineProcess | None:
@@ -211,9 +211,6 @@ class EnginePool:
         if query in self._loans:
             self._loans[query].process.kill()
 
-    def _create_memory_error(self) -> SqlError:
-        return LimitExceeded(out_of_memory(self._memory_limit_mb).message)
-
     def _enforce_memory_limit(self) -> None:
         """Stop the largest query if all queries together exceed the limit."""
         # The event loop needs the lock too, so measure without it.
@@ -231,7 +228,7 @@ class EnginePool:
             }
             if sum(sizes.values()) > self._memory_limit_mb << 20:
                 largest = max(sizes, key=sizes.__getitem__)
-                self._stop(largest, self._create_memory_error())
+                self._stop(largest, out_of_memory(self._memory_limit_mb))
 
     def _run_monitor(self) -> None:
         guard = JobGuard("engine monitor")

@@ -223,7 +223,7 @@ class RunBuilder:
                     truncated_tables.append(use.table.name)
                 continue
 
-            relation = ScannedRelation(source, scan, limits)
+            relation = ScannedRelation(source, scan)
             relations[name] = relation
             held.callback(relation.close)
 

@@ -5,6 +5,9 @@ output shows that tenant's longest and median wait, the number of elections, and
 event loop iteration of any peer. A wait lasts from the start of an enqueue until the task arrives, or from
 the start of an ack until its confirmation.
 
-The exit code is 1 if a scenario causes an election, a wait of more than 300 ms or an iteration of more than
-200 ms.
+The elapsed times mostly describe the machine, whose cores all peers and clients share. Each wait is therefore
+also reported as the CPU time that the leader's event loop used during it.
+
+The exit code is 1 if a scenario causes an election, a wait of more than 300 ms of the leader's CPU time, or
+an iteration of more than 200 ms.
 """

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 import sys
 import tempfile
 import time
 from pathlib import Path
 from statistics import median
 from subprocess import PIPE, Popen
-from typing import Final
+from typing import Final, NamedTuple
 
 import grpc
 
@@ -46,14 +47,32 @@ class ProbedPeer(PeerProcess):
         return max(((int(ms), profile) for ms, _, profile in lines), default=(0, ""))
 
 
-def _take_waits_ms(victim: Popen[str]) -> list[float]:
+class Wait(NamedTuple):
+    """One wait of the other tenant."""
+
+    elapsed_ms: float
+    cpu_ms: list[float]
+    """The CPU time that each peer's event loop used during the wait."""
+
+
+class Outcome(NamedTuple):
+    """The result of a scenario."""
+
+    elections: int
+    """The number of elections that the scenario did not request."""
+    problem: str
+    leaders: set[str]
+    """The service addresses of the leaders at the start and at the end."""
+
+
+def _take_waits(victim: Popen[str]) -> list[Wait]:
     assert victim.stdout is not None
     print(file=victim.stdin, flush=True)
-    return list(map(float, victim.stdout.readline().split()))
+    return [Wait(elapsed_ms, cpu_ms) for elapsed_ms, *cpu_ms in json.loads(victim.stdout.readline())]
 
 
-async def _run_scenario(scenario: Scenario, address: str) -> tuple[int, str]:
-    """Run a scenario on the leader. Return the number of elections that it did not request, and any error."""
+async def _run_scenario(scenario: Scenario, address: str) -> Outcome:
+    """Run a scenario on the leader."""
     async with grpc.aio.insecure_channel(address) as control:
         get_info = control.unary_unary("/z4.Admin/GetClusterInfo", None, pb.ClusterInfo.FromString)
         before: pb.ClusterInfo = await get_info(b"")
@@ -68,7 +87,9 @@ async def _run_scenario(scenario: Scenario, address: str) -> tuple[int, str]:
         # Wait so that the measurement includes background work, such as audit logging and stream cleanup.
         await asyncio.sleep(1.2)
         after: pb.ClusterInfo = await get_info(b"")
-    return after.term - before.term - caller.leader_moves, problem
+
+    leaders = {info.leader_service_address or address for info in (before, after)}
+    return Outcome(after.term - before.term - caller.leader_moves, problem, leaders)
 
 
 def main() -> int:
@@ -98,26 +119,32 @@ def main() -> int:
         cluster.peers[:] = peers
         cluster.form()
         addresses = [peer.service_address for peer in peers]
-        command = [sys.executable, "-m", "benchmarks.stalls.victim", *addresses]
+        arguments = [f"{peer.pid}@{peer.service_address}" for peer in peers]
+        command = [sys.executable, "-m", "benchmarks.stalls.victim", *arguments]
         with Popen(command, stdin=PIPE, stdout=PIPE, text=True) as victim:
-            _take_waits_ms(victim)
+            _take_waits(victim)
             for peer in peers:
                 peer.take_longest()
-            print(f"{'':22}longest wait   median wait   elections   longest iteration   duration")
+            print(f"{'':22}{'elapsed time':>26}{'CPU time of the leader':>28}")
+            print(f"{'':20}{'  longest wait   median wait' * 2}   elections   longest iteration   duration")
             for name, scenario in scenarios:
                 start_s = time.monotonic()
-                elections, problem = asyncio.run(_run_scenario(scenario, addresses[0]))
-                waits_ms = _take_waits_ms(victim)
+                elections, problem, leaders = asyncio.run(_run_scenario(scenario, addresses[0]))
+                waits = _take_waits(victim)
+                positions = [addresses.index(leader) for leader in leaders]
+                elapsed_ms = [wait.elapsed_ms for wait in waits]
+                cpu_ms = [max(wait.cpu_ms[position] for position in positions) for wait in waits]
                 iteration_ms, profile = max(peer.take_longest() for peer in peers)
                 print(
-                    f"{name:22}{max(waits_ms):9.0f} ms{median(waits_ms):11.0f} ms{elections:12}"
+                    f"{name:22}{max(elapsed_ms):9.0f} ms{median(elapsed_ms):11.0f} ms"
+                    f"{max(cpu_ms):11.0f} ms{median(cpu_ms):11.0f} ms{elections:12}"
                     f"{iteration_ms:17} ms{time.monotonic() - start_s:9.0f} s",
                     problem,
                     profile and f"\n    {profile}",
                     flush=True,
                 )
                 has_failed |= bool(elections or problem)
-                has_failed |= max(waits_ms) > MAX_WAIT_MS or iteration_ms > MAX_ITERATION_MS
+                has_failed |= max(cpu_ms) > MAX_WAIT_MS or iteration_ms > MAX_ITERATION_MS
     return int(has_failed)
 
 

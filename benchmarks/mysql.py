@@ -50,8 +50,10 @@ import uvloop
 from benchmarks.support.reference import COLUMNS, Reference
 from benchmarks.support.stored_tasks import store_tasks
 from tests.mysql.reference.reference_server import server_program
+from tests.sql.process_tree import list_descendants, measure_cpu_s
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AsyncClient, NewTask
+from z4sql.runtime.memory import measure_children_bytes
 from z4sql.server.cluster.shards import TASKS
 from z4sql.tasks.formats import model
 
@@ -161,12 +163,13 @@ class Server:
     restart: Callable[[], Server]
 
     def cpu_ms(self) -> float:
-        fields = Path(f"/proc/{self.process_id}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) * 1000 / os.sysconf("SC_CLK_TCK")
+        """Return the CPU time of the server, including that of z4's engine processes."""
+        return 1000 * measure_cpu_s(self.process_id)
 
     def resident_mb(self) -> int:
         found = re.search(r"VmRSS:\s+(\d+)", Path(f"/proc/{self.process_id}/status").read_text())
-        return int(found[1]) // 1024 if found is not None else 0
+        own_bytes = int(found[1]) << 10 if found is not None else 0
+        return (own_bytes + measure_children_bytes(self.process_id, list_descendants(self.process_id))) >> 20
 
 
 def task_interval(count: int) -> timedelta:

@@ -58,6 +58,7 @@ _REQUIRED_COUNTS: Final = (
     "starts after a move",
     "finished occurrences",
     "compared rows",
+    "stopped queries",
     "keys",
     "waiting tasks on each peer",
 )
@@ -109,7 +110,7 @@ class Soak:
         """Print the resource use and all counts, and return the problems that they show."""
         options, counts, peak_mb = self._options, self._ledger.counts, self._usage.peak_mb
         problems = self._usage.summarize(options.warm_up.total_seconds())
-        print(f"\npeak memory of a peer with its SQL process: {peak_mb:,.0f} MB")
+        print(f"\npeak memory of a peer with its SQL and engine processes: {peak_mb:,.0f} MB")
         print(f"checked: {_format_counts(counts)}")
         print(f"faults: {_format_counts(self._faults.counts)}")
         print(f"retried calls: {_format_counts(self._writes.errors)}")
@@ -137,6 +138,7 @@ class Soak:
             ):
                 group.create_task(self._repeat(write, 1 / per_second, per_second * _MAX_BACKLOG_S))
             group.create_task(self._repeat(queries.run_query, 2))
+            group.create_task(self._repeat(queries.stop_careless_query, 10))
             group.create_task(self._repeat(queries.compare_search, 15))
             group.create_task(self._repeat(self._count_finished, 30))
             group.create_task(self._repeat(self._usage.sample, _SAMPLE_S))
@@ -253,7 +255,7 @@ def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="time in which growth is expected; request IDs are stored for 15 minutes (default: 30m)",
     )
     add("--memory-budget", type=parse_size, help="Z4_MEMORY_BUDGET of the peers (default: not set)")
-    add("--max-memory", type=parse_size, help="limit for a peer with its SQL process (default: the budget)")
+    add("--max-memory", type=parse_size, help="limit for all processes of a peer (default: the budget)")
     add("--output", type=Path, help="new directory for the samples and logs (default: a temporary directory)")
     options = parser.parse_args(arguments)
     if options.duration > _MAX_DURATION:

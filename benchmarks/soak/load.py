@@ -9,6 +9,7 @@ import time
 import uuid
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -58,7 +59,20 @@ _QUERIES: Final = (
     "SELECT * FROM finished_last LIMIT 50",
     "SELECT * FROM namespaces",
     "SELECT * FROM consumers",
+    f"SELECT LEFT(SOUNDEX(id), 2), MAX(LENGTH(payload)) {_RECENT} GROUP BY 1",
+    "SELECT a.name, COUNT(*) FROM namespaces a JOIN namespaces b ON a.name <= b.name GROUP BY 1",
+    "SHOW FULL COLUMNS FROM tasks",
 )
+"""The queries that must succeed. Their number must not be a multiple of the number of peers."""
+_CARELESS_QUERY: Final = f"""
+    WITH RECURSIVE numbers AS (SELECT 1 AS n UNION ALL SELECT n + 1 FROM numbers WHERE n < 500),
+      pairs AS (SELECT CONCAT(a.n, '.', b.n) AS name FROM numbers a, numbers b UNION ALL SELECT id {_RECENT})
+    SELECT {{hint}} COUNT(*) FROM pairs a JOIN pairs b
+      ON a.name < b.name AND a.name LIKE CONCAT('%-', b.name)"""
+"""A join that would need many minutes, and that ends only when its engine process is killed."""
+_CARELESS_MS: Final = 500
+_STOPPED_CODES: Final = {"timeout": (3024,), "KILL QUERY": (1317,), "KILL CONNECTION": (1317, 1053, 2013)}
+"""The ways to stop a query, and the errors that its client can then get."""
 
 
 class Writes:
@@ -204,6 +218,18 @@ class Queries:
     async def run_query(self, step: int) -> None:
         await self.try_query(step, _QUERIES[step % len(_QUERIES)].format(number=len(self._ledger) - 1))
 
+    async def stop_careless_query(self, step: int) -> None:
+        """Start an endless join, and stop it. Each peer gets each way of stopping in turn."""
+        peer = self._peers[step % len(self._peers)]
+        stop = list(_STOPPED_CODES)[step // len(self._peers) % len(_STOPPED_CODES)]
+        started_ms = read_clock_ms()
+        try:
+            await asyncio.to_thread(_run_until_stopped, peer, stop)
+        except pymysql.MySQLError as error:
+            self._count_failure(peer, started_ms, error)
+        else:
+            self._ledger.counts["stopped queries"] += 1
+
     async def compare_search(self, step: int) -> None:
         """Compare a search with a scan, for the tasks that fall due during the run or in one later month."""
         unchanged = step % SEARCHED_CUSTOMERS
@@ -231,29 +257,56 @@ class Queries:
 
     async def try_query(self, step: int, statement: str) -> Rows | None:
         """Return the rows of a statement, or None if it fails."""
-        peer, started_ms, counts = self._peers[step % len(self._peers)], read_clock_ms(), self._ledger.counts
+        peer = self._peers[step % len(self._peers)]
+        started_ms = read_clock_ms()
         try:
             rows = await asyncio.to_thread(_query, peer, statement)
         except pymysql.MySQLError as error:
-            if self._ledger.has_fault(started_ms, read_clock_ms()):
-                counts["queries that failed during a fault"] += 1
-            else:
-                counts["queries that failed without a fault"] += 1
-                print(f"a query failed on {peer.name}: {error}", flush=True)
+            self._count_failure(peer, started_ms, error)
             return None
-        counts["queries"] += 1
+        self._ledger.counts["queries"] += 1
         return rows
 
+    def _count_failure(self, peer: PeerProcess, started_ms: int, error: pymysql.MySQLError) -> None:
+        if self._ledger.has_fault(started_ms, read_clock_ms()):
+            self._ledger.counts["queries that failed during a fault"] += 1
+        else:
+            self._ledger.counts["queries that failed without a fault"] += 1
+            print(f"a query failed on {peer.name}: {error}", flush=True)
 
-def _query(peer: PeerProcess, statement: str) -> Rows:
-    with pymysql.connect(
+
+def _connect(peer: PeerProcess) -> pymysql.Connection[pymysql.cursors.Cursor]:
+    return pymysql.connect(
         host="127.0.0.1",
         port=peer.ports.sql,
         user="root",
         database="z4",
         read_timeout=_SQL_TIMEOUT_S,
         init_command="SET SESSION z4_consistency = 'linearizable'",
-    ) as connection:
+    )
+
+
+def _query(peer: PeerProcess, statement: str) -> Rows:
+    with _connect(peer) as connection:
         cursor = connection.cursor()
         cursor.execute(statement)
         return cursor.fetchall()
+
+
+def _run_until_stopped(peer: PeerProcess, stop: str) -> None:
+    """Run the careless query until ``stop`` ends it, and raise any other error that it gets."""
+    hint = f"/*+ MAX_EXECUTION_TIME({_CARELESS_MS}) */" if stop == "timeout" else ""
+    with _connect(peer) as connection, ThreadPoolExecutor(1) as thread:
+        running = thread.submit(connection.cursor().execute, _CARELESS_QUERY.format(hint=hint))
+
+        # A KILL has no effect if it arrives before the query.
+        while not wait([running], _CARELESS_MS / 1_000).done:
+            if stop != "timeout":
+                with suppress(pymysql.MySQLError):
+                    _query(peer, f"{stop} {connection.thread_id()}")
+
+    error = running.exception()
+    if error is None:
+        raise CheckFailed(f"the careless query finished on {peer.name} before its {stop}")
+    if error.args[0] not in _STOPPED_CODES[stop]:
+        raise error

@@ -17,12 +17,15 @@ from urllib.request import urlopen
 from benchmarks.support.growth import MIN_SAMPLES, Tolerance, find_growth
 from benchmarks.support.processes import list_children, read_resident_mib
 from raftcore import directory_bytes
+from tests.sql.process_tree import list_descendants
 from z4sql.cli.dev.local_cluster import PeerProcess
+from z4sql.runtime.memory import measure_children_bytes
 
 _TOLERANCES: Final = {
     "memory_mb": Tolerance(24, 0.08),
     "uncached_mb": Tolerance(24, 0.08),
     "files": Tolerance(12, 0.1),
+    "processes": Tolerance(1, 0),
     "log_mb": Tolerance(24, 0.15),
     # Until the next full compaction, deleted data may occupy as much space as the live data.
     "store_mb": Tolerance(64, 1.0),
@@ -39,7 +42,7 @@ class Usage:
     """The samples of one run. Memory and files are judged only for processes that are never restarted.
 
     Attributes:
-        peak_mb: The highest memory use of any peer together with its SQL process.
+        peak_mb: The highest memory use of any peer together with its SQL and engine processes.
     """
 
     def __init__(self, peers: Sequence[PeerProcess], worker_pid: int, samples: Path) -> None:
@@ -73,7 +76,7 @@ class Usage:
             if len(steady) >= MIN_SAMPLES:
                 growths[key] = find_growth(steady, _TOLERANCES[key[1]])
         problems = []
-        print(f"\n{'':28}{'first':>8}{'middle':>8}{'last':>8}{'peak':>8}  after the warm-up")
+        print(f"\n{'':32}{'first':>8}{'middle':>8}{'last':>8}{'peak':>8}  after the warm-up")
         for (subject, quantity), samples in sorted(self._series.items()):
             values, growth = [value for _, value in samples], growths.get((subject, quantity))
             if growth is None:
@@ -90,14 +93,19 @@ class Usage:
                 verdict = f"grew by {growth:.0f}"
                 problems.append(f"{quantity} of {subject} keeps growing")
             shown = (values[0], values[len(values) // 2], values[-1], max(values))
-            print(f"{subject:12}{quantity:16}{''.join(f'{value:8.0f}' for value in shown)}  {verdict}")
+            print(f"{subject:16}{quantity:16}{''.join(f'{value:8.0f}' for value in shown)}  {verdict}")
         return problems
 
     async def _sample_processes(self, peer: PeerProcess) -> None:
         uses_mb = await asyncio.to_thread(_read_uses_mb, peer)
         if peer.pid is None:
             return
-        measured = {"peer": _measure_process(peer.pid), "sql": _measure_process(list_children(peer.pid)[0])}
+        sql_pid = list_children(peer.pid)[0]
+        measured = {
+            "peer": _measure_process(peer.pid),
+            "sql": _measure_process(sql_pid),
+            "engines": _measure_engines(sql_pid),
+        }
         self.peak_mb = max(self.peak_mb, sum(values["memory_mb"] for values in measured.values()))
         self._write(subject=peer.name, uses_mb=uses_mb, **measured)
         if peer is self._peers[0]:
@@ -105,6 +113,7 @@ class Usage:
                 cached_mb = sum(uses_mb.get(f"{process} {cache}", 0) for cache in _CACHES)
                 values = measured[process]
                 self.record(subject, uncached_mb=round(values["memory_mb"] - cached_mb, 1), **values)
+            self.record(f"{peer.name} engines", **measured["engines"])
 
     def _write(self, **fields: object) -> None:
         with self._samples.open("a") as samples:
@@ -114,6 +123,18 @@ class Usage:
 def _measure_process(pid: int) -> dict[str, float]:
     files = len(list(Path(f"/proc/{pid}/fd").iterdir()))
     return {"memory_mb": round(read_resident_mib(pid) * 2**20 / 1e6, 1), "files": files}
+
+
+def _measure_engines(sql_pid: int) -> dict[str, float]:
+    """Return the totals of a SQL process's descendants: the template and the engine processes."""
+    pids = list_descendants(sql_pid)
+    files = 0
+    for pid in pids:
+        with suppress(OSError):  # The process has been killed.
+            files += len(list(Path(f"/proc/{pid}/fd").iterdir()))
+
+    memory_mb = round(measure_children_bytes(sql_pid, pids) / 1e6, 1)
+    return {"memory_mb": memory_mb, "files": files, "processes": len(pids)}
 
 
 def _read_uses_mb(peer: PeerProcess) -> dict[str, float]:

@@ -38,10 +38,15 @@ _SEARCH_BOOSTS = {
 
 Without weights, the thousands of short entries of the generated reference outrank the guides.
 """
+_SEARCH_KEYWORDS = {
+    "how-to/delay-move-and-cancel-tasks.md": ["cancel"],
+    "how-to/secure-a-cluster.md": ["TLS"],
+}
+"""Words that always lead to a page. Add one only if a better title cannot do that."""
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Set the page's weight in the search, and turn its labeled block quotes into admonitions.
+    """Set the page's weight and keywords in the search, and turn its labeled block quotes into admonitions.
 
     The pages have neither front matter nor admonitions, because the repository would show them as text.
     """
@@ -49,6 +54,8 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
         if re.fullmatch(pattern, page.file.src_uri):
             page.meta["search"] = {"boost": boost}
             break
+    if keywords := _SEARCH_KEYWORDS.get(page.file.src_uri):
+        page.meta["tags"] = keywords
     return _CALLOUT.sub(_format_admonition, markdown)
 
 

@@ -41,7 +41,7 @@ class Group:
         (task_id,) = self._log.create(self._machine, [task]).ids
         return task_id
 
-    def wait(self, minutes: int) -> int:
+    def pass_minutes(self, minutes: int) -> int:
         self._log.now_us += minutes * MINUTE_US
         return self._log.now_us
 
@@ -74,11 +74,11 @@ def group(tmp_path: Path) -> Group:
 
 def test_group_is_stuck_five_minutes_after_the_first_failure_and_also_during_a_retry(group: Group) -> None:
     group.add()
-    group.wait(4)
+    group.pass_minutes(4)
     group.settle(group.lease(), SettleKind.NACK)
     assert group.count_blocked() == []
 
-    group.wait(1)
+    group.pass_minutes(1)
     assert group.count_blocked() == [1]
     token = group.lease()
     assert group.count_blocked() == [1]
@@ -87,34 +87,34 @@ def test_group_is_stuck_five_minutes_after_the_first_failure_and_also_during_a_r
 
 
 def test_group_is_stuck_only_when_another_task_is_due(group: Group) -> None:
-    group.add(deliver_at_us=group.wait(10) + MINUTE_US)
+    group.add(deliver_at_us=group.pass_minutes(10) + MINUTE_US)
     assert group.count_blocked() == []
-    group.wait(1)
+    group.pass_minutes(1)
     assert group.count_blocked() == [1]
 
 
 def test_long_attempt_after_one_failure_is_not_failing(group: Group) -> None:
     group.add()
     group.lease()
-    group.wait(30)
+    group.pass_minutes(30)
     assert group.count_blocked() == []
 
 
 def test_failing_task_that_is_not_first_blocks_nothing(group: Group) -> None:
     group.add(deliver_at_us=1)
-    group.wait(10)
+    group.pass_minutes(10)
     assert group.count_blocked() == []
 
 
 def test_redrive_restarts_the_period(group: Group) -> None:
     group.settle(group.lease(), SettleKind.DEAD)
-    group.wait(10)
+    group.pass_minutes(10)
     group.redrive()
-    group.wait(1)
+    group.pass_minutes(1)
     group.add()
     group.settle(group.lease(), SettleKind.NACK)
     assert group.count_blocked() == []
-    group.wait(5)
+    group.pass_minutes(5)
     assert group.count_blocked() == [1]
 
 
@@ -122,7 +122,7 @@ def test_group_with_a_scope_counts_only_readable_namespaces(tmp_path: Path) -> N
     group = Group(tmp_path, scope="a.*")
     for namespace in ("a.second", "a.second", "a.hidden"):
         group.add(namespace)
-    group.wait(5)
+    group.pass_minutes(5)
     assert group.count_blocked() == [2]
     assert group.count_blocked(readable=("a.first",)) == []
 

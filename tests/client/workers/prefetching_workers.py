@@ -16,7 +16,11 @@ KILLED_NAMESPACE = "automatic.killed"
 
 
 def ignore_machine_speed(patch: pytest.MonkeyPatch) -> None:
-    """Make all tasks count as short and many, and let them wait for a slot indefinitely."""
+    """Make all tasks count as short and many, and let them wait for a slot indefinitely.
+
+    One slot then prefetches too, so that a single task can block the worker.
+    """
+    patch.setattr(automatic_prefetch, "_MIN_SLOTS", 1)
     patch.setattr(automatic_prefetch, "_MIN_TASKS_PER_S", 0.5 / UNREACHED_TIMEOUT_S)
     for name in ("_WINDOW_S", "_MAX_RUN_S", "_TARGET_WAIT_S", "_MAX_WAIT_S"):
         patch.setattr(automatic_prefetch, name, UNREACHED_TIMEOUT_S)

@@ -48,6 +48,11 @@ class Start(NamedTuple):
     task: Task
     waited_s: float
 
+    @property
+    def was_prefetched(self) -> bool:
+        # The virtual clock advances slightly in each iteration of the loop.
+        return self.waited_s > 0.000_01
+
 
 class VirtualWorker:
     """A worker whose handler sleeps for the number of seconds in the payload of its task.
@@ -179,7 +184,7 @@ def test_backlog_of_short_tasks_drains_faster_than_without_prefetching(tmp_path:
         pytest.param({"extra_prefetch": 0}, SHORT_S, 0, id="disabled"),
         pytest.param({"extra_prefetch": 3}, SHORT_S, 3, id="explicit"),
         pytest.param({"limit": 500}, SHORT_S, 0, id="limit"),
-        pytest.param({"concurrency": 1}, 0.012, 0, id="few tasks"),
+        pytest.param({"concurrency": 2}, 0.024, 0, id="few tasks"),
         pytest.param({"concurrency": 50}, 0.08, 0, id="many slow tasks"),
     ],
 )
@@ -402,23 +407,100 @@ def test_replaced_task_is_canceled_when_it_is_returned(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
-def test_starts_exceed_a_rate_limit_by_at_most_the_tasks_of_half_a_second(tmp_path: Path) -> None:
-    """Short tasks of another namespace cause the prefetching, and its slow tasks delay the limited ones."""
-    rate_per_s = 20
+def test_one_slot_runs_its_tasks_in_order(tmp_path: Path) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
+        world.log_delay_s = (0.001, 0.001)
+        task_ids = await world.create((build_tasks(298, 0.001) + build_tasks(2, 0.3)) * 3)
+        worker = VirtualWorker(world, concurrency=1)
+        await wait_until_done(world, len(task_ids))
+        assert [start.task.id for start in worker.starts] == task_ids
+        assert worker.peak_waiting == 0
+
+    play(tmp_path, scenario)
+
+
+async def set_rate_limit(world: DeliveryWorld, kind: str, namespace: str, rate_per_s: float) -> None:
+    """Set a rate limit that applies to the tasks with the limit key ``slow``."""
+    if kind == "namespace":
+        await world.configure(namespace, SettingsChange(rate_limit=rate_per_s))
+    elif kind == "each key":
+        await world.configure(namespace, SettingsChange(rate_limit_per_key=rate_per_s))
+    else:
+        await world.execute_command(world.builder.set_limit(namespace, "slow", rate_limit=rate_per_s))
+
+
+@pytest.mark.parametrize(
+    ("kind", "namespace"),
+    [("namespace", "n.limited"), ("each key", "n.limited"), ("one key", "n.limited"), ("one key", "n")],
+)
+@pytest.mark.parametrize("has_backlog", [True, False], ids=["backlog", "new tasks"])
+def test_rate_limited_tasks_never_wait_while_the_others_are_prefetched(
+    tmp_path: Path, kind: str, namespace: str, has_backlog: bool
+) -> None:
+    rate_per_s = 10
+    limited = build_tasks(1, SHORT_S, namespace, limit_key="slow")
+
+    async def create_limited(world: DeliveryWorld) -> None:
+        for _ in range(40):
+            await world.create(limited)
+            await asyncio.sleep(0 if has_backlog else 1.5 / rate_per_s)
 
     async def scenario(world: DeliveryWorld) -> None:
-        await world.configure("n.limited", SettingsChange(rate_limit=rate_per_s))
-        await world.create(build_tasks(200, 0, "n.limited"))
+        await set_rate_limit(world, kind, namespace, rate_per_s)
+        for run_s in (SHORT_S, 0.4, 1.0):
+            await world.create(build_tasks(600, SHORT_S) + build_tasks(CONCURRENCY, run_s))
         worker = VirtualWorker(world)
-        for run_s in (0.4, 2.0):
-            await world.create(build_tasks(500, 0.001) + build_tasks(CONCURRENCY, run_s))
-            await asyncio.sleep(4)
-        assert worker.peak_waiting > CONCURRENCY
+        await create_limited(world)
+        await until(lambda: len(worker.starts) == 3 * (600 + CONCURRENCY) + 40, "all tasks have started")
 
-        starts_s = [start.at_s for start in worker.starts if start.task.namespace == "n.limited"]
-        assert len(starts_s) > rate_per_s
-        for first, first_s in enumerate(starts_s):
-            for later_count, last_s in enumerate(starts_s[first:]):
-                assert later_count <= rate_per_s * (last_s - first_s + MAX_WAIT_S)
+        limited_starts = [start for start in worker.starts if start.task.limit_key]
+        assert not any(start.was_prefetched for start in limited_starts)
+        assert {worker.received[start.task.id] for start in limited_starts} == {1}
+
+        # Both kinds of tasks make progress while the other one has a backlog.
+        others = [start for start in worker.starts if not start.task.limit_key]
+        assert sum(start.was_prefetched for start in others) > len(others) / 4
+        assert sum(start.at_s < others[-1].at_s for start in limited_starts) >= 5
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("rate_per_s", [10, 100])
+def test_rate_limited_tasks_approach_their_limit_beside_a_backlog(tmp_path: Path, rate_per_s: int) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
+        await set_rate_limit(world, "namespace", "n.limited", rate_per_s)
+        await world.create(build_tasks(300, SHORT_S, "n.limited"))
+        for _ in range(4):
+            await world.create(build_tasks(1_000, SHORT_S))
+        worker = VirtualWorker(world)
+        await asyncio.sleep(1)
+        worker.starts.clear()
+        await asyncio.sleep(1)
+
+        # Without prefetching, each slot would be idle for a commit after each task.
+        counts = Counter(start.task.namespace for start in worker.starts)
+        assert counts["n.limited"] >= 0.7 * rate_per_s
+        assert counts["n"] > 1.5 * CONCURRENCY / (SHORT_S + COMMIT_S)
+
+    play(tmp_path, scenario)
+
+
+def test_no_key_loses_its_turn_when_slow_tasks_occupy_all_slots(tmp_path: Path) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
+        await set_rate_limit(world, "each key", "n.limited", 1 / 3_600)
+        tasks = [build_tasks(1, 0.004, "n.limited", limit_key=str(number))[0] for number in range(900)]
+        tasks[700:700] = build_tasks(CONCURRENCY, 2.0, "n.limited")
+        await world.create(tasks)
+        await world.create(build_tasks(900, 0.004))
+        worker = VirtualWorker(world)
+        await asyncio.sleep(10)
+
+        assert len(worker.starts) == len(tasks) + 900
+        assert not any(start.was_prefetched for start in worker.starts if start.task.limit_key)
+
+        # The namespaces share the slots, and the one without a limit still prefetches.
+        early = [start for start in worker.starts[:1_200] if start.task.namespace == "n"]
+        assert 450 < len(early) < 750
+        assert sum(start.was_prefetched for start in early) > 100
 
     play(tmp_path, scenario)

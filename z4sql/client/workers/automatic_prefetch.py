@@ -29,6 +29,8 @@ _MAX_WAIT_S: Final = 0.5
 _MAX_ROUND_TRIP_S: Final = 0.4
 """The longest time from an ack to the next delivery that prefetching tries to hide."""
 _MAX_TASKS: Final = 256
+_MIN_SLOTS: Final = 2
+"""One slot is expected to run its tasks in order, but later tasks would overtake the returned ones."""
 _KEEP_CREDIT_S: Final = 1.0
 """How long the leader retains unused credit after prefetching has stopped, in case it starts again."""
 
@@ -59,6 +61,9 @@ class AutomaticPrefetch:
         self._buffer = buffer
         self._count_slots = count_slots
         self._loop = asyncio.get_running_loop()
+
+        # The leader leases a rate-limited task for a free slot, which a later task must not take.
+        consumer._stream.inbox.is_fifo = True
 
         self._running_count = 0
         self._finished_count = 0
@@ -120,7 +125,8 @@ class AutomaticPrefetch:
 
     def _choose_size(self, first: _Usage, last: _Usage) -> int:
         """Return the number of tasks to prefetch, given the usage at both ends of the window."""
-        if last.finished_count < self._resume_at_count:
+        slot_count = self._count_slots()
+        if slot_count < _MIN_SLOTS or last.finished_count < self._resume_at_count:
             return 0
 
         # A new handler has a shorter history, in which a few tasks must not look like a high rate.
@@ -133,7 +139,6 @@ class AutomaticPrefetch:
         if mean_run_s > _MAX_RUN_S:
             return 0
 
-        slot_count = self._count_slots()
         needed_count = tasks_per_s * _MAX_ROUND_TRIP_S
         # A coarse clock, such as uvloop's, can measure no run time at all.
         startable_count = slot_count * _TARGET_WAIT_S / mean_run_s if mean_run_s else math.inf
@@ -141,7 +146,7 @@ class AutomaticPrefetch:
 
     def _resize(self, size: int) -> None:
         if size != self._size:
-            self._consumer.resize(size - self._size)
+            self._consumer._outbox.set_prefetch_size(size)
             self._size = size
 
     def _measure(self) -> _Usage:

@@ -105,6 +105,7 @@ class NewTaskLeases:
         # These tuples sort in the order of delivery: highest priority first, then earliest due time.
         ready: list[tuple[int, int, Due]] = []
         has_lanes = False
+        has_rate_limited_key = False
         for position in positions:
             record = create.records[position]
             task_key = create.task_keys[position] + SEQUENCE.pack(position)
@@ -117,17 +118,20 @@ class NewTaskLeases:
 
             if due.due_us > now_us or record[FLAGS_AT] & FLAG_AWAITS_BATCH:
                 continue
-            if not lane_name or self._is_lane_empty(ns_prefix, lane_name):
-                ready.append((-priority_of(scheduling_key), due.due_us, due))
+
+            if lane_name:
+                lane = Lane(ns_prefix, lane_name, self._context.store.get(LANE + ns_prefix + lane_name))
+                if lane.heads:
+                    continue  # Earlier tasks wait for this group or limit key.
+                if lane.limits(queue.settings()).interval_us:
+                    has_rate_limited_key = True
+            ready.append((-priority_of(scheduling_key), due.due_us, due))
 
         if not ready:
             return False
 
         ready.sort()
-        is_leased = queue.lease_new([due for _, _, due in ready], now)
+        is_leased = queue.lease_new(
+            [due for _, _, due in ready], now, has_rate_limited_key=has_rate_limited_key
+        )
         return is_leased and len(ready) == len(positions) and not has_lanes
-
-    def _is_lane_empty(self, ns_prefix: bytes, name: bytes) -> bool:
-        """Return True if no task waits for a group or a limit key."""
-        lane = Lane(ns_prefix, name, self._context.store.get(LANE + ns_prefix + name))
-        return not lane.heads

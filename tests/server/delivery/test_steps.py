@@ -160,3 +160,49 @@ def test_annotations_have_space_even_in_the_largest_record(
         world.machine.close()
 
     run(scenario())
+
+
+def test_attempt_times_out_after_a_rejected_sleep_that_overlaps_its_deadline(tmp_path: Path) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
+        await world.configure("n", SettingsChange(attempt_timeout_ms=5_000))
+        await world.create([NewTask("n")])
+        stream, delivery = await lease(world)
+        await store(stream, delivery, "repeated")
+        await asyncio.sleep(3.5)
+
+        world.log_delay_s = (3, 3)
+        assert await sleep(stream, delivery, "repeated") is SettleOutcome.REJECTED
+        await asyncio.sleep(10)
+        assert list(stream.revocations) == [delivery.token]
+
+    play(tmp_path, scenario)
+
+
+def test_started_lease_is_renewed_after_a_rejected_sleep_that_overlaps_its_check(tmp_path: Path) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
+        await world.create([NewTask("n")])
+        stream, delivery = await lease(world)
+        stream.consumer.begin([delivery.token])
+        await store(stream, delivery, "repeated", "value")
+        await asyncio.sleep(LEASE_S / 2 - 3)
+
+        world.log_delay_s = (5, 5)
+        assert await sleep(stream, delivery, "repeated") is SettleOutcome.REJECTED
+        await asyncio.sleep(2 * LEASE_S)
+        assert world.is_valid(delivery)
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("options", [{"result": b"1"}, {"running_ms": 5}])
+def test_ack_with_details_has_a_latency(tmp_path: Path, options: dict[str, object]) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
+        latencies_s: list[float] = []
+        world.observed.record_ack_latency = latencies_s.extend  # type: ignore[assignment,method-assign]
+        await world.create([NewTask("n")])
+        stream, delivery = await lease(world)
+        await stream.settle(delivery, SettleKind.ACK, **options)
+        await asyncio.sleep(30)
+        assert latencies_s == [pytest.approx(1, abs=0.5)]
+
+    play(tmp_path, scenario)

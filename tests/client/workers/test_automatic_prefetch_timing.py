@@ -227,9 +227,13 @@ def test_worker_prefetches_nothing_two_seconds_after_its_short_tasks(tmp_path: P
     play(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("slow_count", [1, CONCURRENCY + 1], ids=["unused-credit", "overdue-task"])
+@pytest.mark.parametrize(
+    ("slow_count", "has_found_leader"),
+    [(1, False), (CONCURRENCY + 1, False), (1, True)],
+    ids=["unused-credit", "overdue-task", "direct-route"],
+)
 def test_worker_that_stalls_while_it_replaces_its_stream_keeps_its_leases(
-    tmp_path: Path, slow_count: int
+    tmp_path: Path, slow_count: int, has_found_leader: bool
 ) -> None:
     """A handler that holds the GIL can delay the new stream for longer than a worker has to reconnect."""
 
@@ -237,6 +241,8 @@ def test_worker_that_stalls_while_it_replaces_its_stream_keeps_its_leases(
         worker = await start_prefetching(world)
         await world.create(build_tasks(slow_count, 2 * LONG_RECONNECT_TIMEOUT_S))
         is_stalled = asyncio.Event()
+        if has_found_leader:
+            await asyncio.sleep(5)
 
         async def stall(_timeout_s: float) -> None:
             is_stalled.set()
@@ -244,8 +250,10 @@ def test_worker_that_stalls_while_it_replaces_its_stream_keeps_its_leases(
 
         # The worker looks up the leader before it opens a stream. A stalled one does not run its monitor.
         worker.network.leader = stall
-        worker._consumer._monitor_task.cancel()
+        if has_found_leader:
+            worker.network.verified_leader = "another address"
         await is_stalled.wait()
+        worker._consumer._monitor_task.cancel()
         await asyncio.sleep(LONG_RECONNECT_TIMEOUT_S + 5)
         assert world.reader.counts("n")[State.LEASED] >= min(slow_count, CONCURRENCY)
 

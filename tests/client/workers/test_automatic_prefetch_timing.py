@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import copy_context
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -62,7 +62,7 @@ class VirtualWorker:
         peak_waiting: The largest number of tasks that the worker held in addition to its slots.
     """
 
-    def __init__(self, world: DeliveryWorld, **options: Any) -> None:
+    def __init__(self, world: DeliveryWorld, namespaces: Sequence[str] = ("n*",), **options: Any) -> None:
         self.starts: list[Start] = []
         self.received = Counter[str]()
         self.peak_waiting = 0
@@ -70,11 +70,11 @@ class VirtualWorker:
         self._received_s: dict[str, float] = {}
 
         worker = Worker("127.0.0.1:1")
-        worker.handler("n*", **options)(self._handle)
+        worker.handler(namespaces, **options)(self._handle)
         (self._registration,) = worker._registrations
 
         self.network: Any = Network(world)
-        start = pb.ConsumeStart(namespaces=["n*"], report_start=True)
+        start = pb.ConsumeStart(namespaces=namespaces, report_start=True)
         size = self._registration.concurrency + (self._registration.prefetch or 0)
         self._consumer = AsyncConsumer(self.network, start, Credit(size, self._registration.limit), 10)
         self._serving = asyncio.create_task(self._serve())
@@ -510,5 +510,21 @@ def test_no_key_loses_its_turn_when_slow_tasks_occupy_all_slots(tmp_path: Path) 
         early = [start for start in worker.starts[:1_200] if start.task.namespace == "n"]
         assert 450 < len(early) < 750
         assert sum(start.was_prefetched for start in early) > 100
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.slow
+def test_430_busy_namespaces_share_two_slots_equally(tmp_path: Path) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
+        namespaces = [f"n.{number}" for number in range(430)]
+        for _ in range(2):
+            await world.create([task for name in namespaces for task in build_tasks(2, 0.1, name)])
+        worker = VirtualWorker(world, namespaces, concurrency=2)
+        await until(lambda: len(worker.starts) >= 200)
+        await until(lambda: len(worker.starts) >= 450)
+
+        assert worker.peak_waiting == 0
+        assert {start.task.namespace for start in worker.starts} == set(namespaces)
 
     play(tmp_path, scenario)

@@ -8,7 +8,9 @@ The cluster does not delete a Celery task until a worker has confirmed a positio
 from __future__ import annotations
 
 import logging
+import math
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -32,6 +34,9 @@ _PAUSE_MS: Final = 1_000
 """How long the lock remains after a pass, so that the load does not grow with the number of workers."""
 _MAX_INITIAL_ERRBACK_AGE: Final = timedelta(days=1)
 """The first pass over a namespace calls no errbacks of older tasks, which users have probably dealt with."""
+_IDLE_CHECKS_PER_ROUND: Final = 3
+_MAX_ROUNDS_PER_CYCLE: Final = 20
+"""The number of rounds within which every idle namespace is checked, even if that needs more per round."""
 
 _log = logging.getLogger(__name__)
 
@@ -46,6 +51,12 @@ class EndingMonitor:
         self._renewed_s = 0.0
         self._confirmed: set[str] = set()
         """The namespaces for which the cluster has accepted a position from this worker."""
+        self._active: set[str] = set()
+        """The namespaces in which the last check has found finished tasks."""
+        self._idle_positions: dict[str, bytes] = {}
+        """The stored position of each namespace in which the last check has found none."""
+        self._round_count = 0
+        self._checked_round: dict[str, int] = {}
 
     def report_deleted(self, cluster: Cluster, leases: Leases) -> None:
         """Report the tasks that were deleted while this worker held them. z4 has no copy of them."""
@@ -55,18 +66,44 @@ class EndingMonitor:
             self._report(cluster, task, calls_errbacks=True)
             leases.deleted.popleft()
 
-    def check(self, cluster: Cluster, namespace: str) -> None:
-        """Report the tasks that have ended in `namespace`, unless another worker is doing so."""
-        # A failed write would also be a log entry.
-        if cluster.read_key(_LOCK + namespace) is not None:
-            return
+    def check_round(self, cluster: Cluster, namespaces: Sequence[str]) -> None:
+        """Check the active ones among `namespaces`, and the few idle ones that have waited longest."""
+        self._round_count += 1
+        active = [namespace for namespace in namespaces if namespace in self._active]
+        idle = [namespace for namespace in namespaces if namespace not in self._active]
+        idle.sort(key=lambda namespace: self._checked_round.get(namespace, 0))
+        idle_count = max(_IDLE_CHECKS_PER_ROUND, math.ceil(len(namespaces) / _MAX_ROUNDS_PER_CYCLE))
+
+        for namespace in active + idle[:idle_count]:
+            self._checked_round[namespace] = self._round_count
+            self.check(cluster, namespace)
+
+    def _has_new_endings(self, cluster: Cluster, namespace: str) -> bool:
+        """Return True if a task has finished after the stored position. An idle namespace needs one call."""
+        # Positions only advance, so no task after an earlier position means none after the current one.
+        known_position = self._idle_positions.get(namespace)
+        if known_position is not None and not _has_tasks_after(cluster, namespace, known_position):
+            return False
 
         position = _read_position(cluster, namespace)
         if position and namespace not in self._confirmed:
             self._confirm(cluster, namespace, position)  # It may be from before the cluster's upgrade.
 
-        # The position must also pass the tasks that need no report, or each check would examine them again.
-        if not _read_page(cluster, namespace, position, 1, may_omit=False).tasks:
+        if _has_tasks_after(cluster, namespace, position):
+            self._idle_positions.pop(namespace, None)
+            return True
+        self._idle_positions[namespace] = position
+        return False
+
+    def check(self, cluster: Cluster, namespace: str) -> None:
+        """Report the tasks that have ended in `namespace`, unless another worker is doing so."""
+        if not self._has_new_endings(cluster, namespace):
+            self._active.discard(namespace)
+            return
+        self._active.add(namespace)
+
+        # A failed write would also be a log entry.
+        if cluster.read_key(_LOCK + namespace) is not None:
             return
 
         try:
@@ -167,6 +204,11 @@ def _read_position(cluster: Cluster, namespace: str) -> bytes:
     if key is None or not any(key.value):
         return b""
     return key.value
+
+
+def _has_tasks_after(cluster: Cluster, namespace: str, position: bytes) -> bool:
+    # The position must also pass the tasks that need no report, or each check would examine them again.
+    return bool(_read_page(cluster, namespace, position, 1, may_omit=False).tasks)
 
 
 def _read_page(

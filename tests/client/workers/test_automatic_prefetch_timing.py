@@ -415,6 +415,7 @@ def test_replaced_task_is_canceled_when_it_is_returned(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_one_slot_runs_its_tasks_in_order(tmp_path: Path) -> None:
     async def scenario(world: DeliveryWorld) -> None:
         world.log_delay_s = (0.001, 0.001)
@@ -437,6 +438,7 @@ async def set_rate_limit(world: DeliveryWorld, kind: str, namespace: str, rate_p
         await world.execute_command(world.builder.set_limit(namespace, "slow", rate_limit=rate_per_s))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("kind", "namespace"),
     [("namespace", "n.limited"), ("each key", "n.limited"), ("one key", "n.limited"), ("one key", "n")],
@@ -473,6 +475,7 @@ def test_rate_limited_tasks_never_wait_while_the_others_are_prefetched(
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate_per_s", [10, 100])
 def test_rate_limited_tasks_approach_their_limit_beside_a_backlog(tmp_path: Path, rate_per_s: int) -> None:
     async def scenario(world: DeliveryWorld) -> None:
@@ -493,6 +496,7 @@ def test_rate_limited_tasks_approach_their_limit_beside_a_backlog(tmp_path: Path
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_no_key_loses_its_turn_when_slow_tasks_occupy_all_slots(tmp_path: Path) -> None:
     async def scenario(world: DeliveryWorld) -> None:
         await set_rate_limit(world, "each key", "n.limited", 1 / 3_600)

@@ -170,6 +170,7 @@ def test_jdbc_url_opens_the_view(terminal: Terminal) -> None:
 
 def test_demo_shows_the_same_steps(terminal: Terminal) -> None:
     output = terminal.demo_output
+    print(output)  # pytest shows it if an assertion fails.
     assert re.search(r"(?s)over gRPC.*JSON_EXTRACT.*ERROR 1104.*explanation: .*ValueError", output)
     assert (terminal.replace_ports(MYSQL) in output) == bool(shutil.which("mysql"))
     steps = output[output.index("\n1. ") : output.index("  export PATH")].splitlines()

@@ -41,7 +41,7 @@ _STATEMENT_TIMEOUT_VARIABLE = "Z4_SQL_STATEMENT_TIMEOUT"
 _FIND_EMAILS = """SELECT id, deliver_at, state FROM tasks
 WHERE namespace = 'welcome_emails' AND deliver_at BETWEEN '2022-04-16' AND '2022-04-17'
 AND JSON_EXTRACT(metadata, '$.user_id') = 'newuser@example.com';"""
-_COUNT_FLIGHTS = """SELECT COUNT(*) AS flights, ROUND(AVG(metadata->>'$.dep_delay'), 1) AS delay FROM tasks
+_COUNT_FLIGHTS = """SELECT COUNT(*) AS flights, SUM(metadata->>'$.dep_delay' > 60) AS late FROM tasks
 WHERE namespace = 'JFK' AND deliver_at BETWEEN '2013-07-01' AND '2013-08-01';"""
 _UNBOUNDED_QUERIES = (
     "SELECT * FROM tasks WHERE namespace = 'JFK';",
@@ -227,7 +227,9 @@ def _run_queries(port: int, loaded: int, email: str) -> None:
         if counted != loaded:
             raise DemoFailed(f"{loaded} tasks were acknowledged, but SQL counts {counted}")
 
-        print("\n2. Query them with SQL: one user's emails, and the mean delay in minutes at one airport.")
+        print(
+            "\n2. Query them with SQL: one user's emails, and JFK's flights that left over 60 minutes late."
+        )
         _show_statement(cursor, _FIND_EMAILS, expected="| scheduled |")
         _show_statement(cursor, _COUNT_FLIGHTS, expected="| flights |")
 

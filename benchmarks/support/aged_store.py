@@ -36,7 +36,7 @@ class AgedStore:
     def __init__(self, machine: TaskMachine) -> None:
         self._machine = machine
         self._builder = CommandBuilder(
-            lambda: machine.clock_us + 1, lambda: 0, lambda: machine.cluster_version
+            lambda: machine.applied_monotonic_us + 1, lambda: 0, lambda: machine.cluster_version
         )
         self._lifecycle = LifecycleCommands(self._builder)
         self._ledger = Ledger(0)
@@ -59,7 +59,7 @@ class AgedStore:
             apply_command(self._machine, self._lifecycle.change_task(change))
 
     def _add_charges(self, first_order: int) -> None:
-        now_us = self._machine.clock_us
+        now_us = self._machine.applied_monotonic_us
         due_us = now_us - self._random.randrange(_DAY_US // 2)
         payloads = (b'{"order": %d}' % (first_order + at) for at in range(len(_OUTCOMES)))
         keys = self._create([NewTask(CHARGES, {"task": "charge"}, one, due_us) for one in payloads])

@@ -53,7 +53,9 @@ def apply_command(machine: TaskMachine, command: bytes) -> bytes:
 def store_tasks(state: Path, batch: Sequence[NewTask], repeats: int, period_us: int) -> None:
     """Add `batch` to a state `repeats` times. Each repetition is due `period_us` after the previous one."""
     with edit_state(state) as machine:
-        builder = CommandBuilder(lambda: machine.clock_us, lambda: 0, lambda: machine.cluster_version)
+        builder = CommandBuilder(
+            lambda: machine.applied_monotonic_us, lambda: 0, lambda: machine.cluster_version
+        )
         command = pb.Command.FromString(builder.create_tasks(batch).data or b"")
         for _ in range(repeats):
             apply_command(machine, command.SerializeToString())

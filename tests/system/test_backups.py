@@ -388,14 +388,14 @@ def test_restore_leaves_no_files_when_the_log_disk_is_full(
     with monkeypatch.context() as patched:
         patched.setattr(RocksLogStore, "set_seed", reject)
         with pytest.raises(RecoveryError, match="no room; nothing was restored"):
-            restore(file, *directories, now_us=0, paused=False)
+            restore(file, *directories, wall_us=0, paused=False)
         assert os.listdir(tmp_path) == ["b"]
         for directory in directories:
             directory.mkdir()
         with pytest.raises(RecoveryError):
-            restore(file, *directories, now_us=0, paused=False)
+            restore(file, *directories, wall_us=0, paused=False)
     assert not any(os.listdir(directory) for directory in directories)
-    restore(file, *directories, now_us=0, paused=False)
+    restore(file, *directories, wall_us=0, paused=False)
 
 
 def test_restore_needs_only_the_data_directory_settings(
@@ -486,7 +486,7 @@ async def test_recover_without_certificates_does_not_treat_a_tls_peer_as_dead(tm
             addresses=(address,),
             lacking=(),
             last_index=1,
-            clock_us=0,
+            last_write_us=0,
         )
         with pytest.raises(RecoveryError, match="uses TLS"):
             await find_live_members(found, (), None)

@@ -41,7 +41,7 @@ def catch_up(machine: TaskMachine, log: TaskLog | None = None) -> None:
     """Start the index and do all of the job's work. If `log` is given, the entries are appended to it."""
     while command := next(list_next_commands(machine.store), None):
         assert not command.HasField("index_tasks") or command.index_tasks.ByteSize(), "the job is stuck"
-        command.version, command.stamp_us = NEWEST, machine.clock_us
+        command.version, command.stamp_us = NEWEST, machine.applied_monotonic_us
         data, index = command.SerializeToString(), Index(machine.applied_index + 1)
         machine.apply(
             [log.add(data) if log else Entry(Term(1), index, EntryKind.COMMANDS, encode_group([data]))]

@@ -102,7 +102,7 @@ def test_state_matches_exact_log_prefix_after_kill(tmp_path: Path, seed: int) ->
     assert survivor.applied_index >= durable > 0
     witness.apply(log[: survivor.applied_index])
     assert TaskReader(survivor.store).state_hash() == TaskReader(witness.store).state_hash()
-    assert survivor.clock_us == witness.clock_us
+    assert survivor.applied_monotonic_us == witness.applied_monotonic_us
     # Replaying the log restores the rest.
     survivor.apply(log[survivor.applied_index :])
     witness.apply(log[witness.applied_index :])

@@ -93,14 +93,14 @@ class StatementContext:
     """The current time, session settings and permissions with which one statement runs.
 
     Attributes:
-        now_us: The start of the statement, in microseconds since the Unix epoch. NOW() converts it to
+        wall_us: The start of the statement, in microseconds since the Unix epoch. NOW() converts it to
             ``time_zone``.
         sql_mode: The enabled SQL modes, in upper case.
         variable: A function that returns the system variable ``@@name``, given its lower-case name. The form
             ``global.name`` returns the global value. An unknown name raises `SqlError` 1193.
     """
 
-    now_us: int
+    wall_us: int
     time_zone: tzinfo = UTC
     database: str | None = "z4"
     user: str = "root"

@@ -123,22 +123,22 @@ class HistoryKeeper:
                     await self._record(rows[at : at + _ROWS_PER_COMMAND])
 
             # Each iteration deletes one batch of expired rows, until none is left.
-            now_us = self._context.builder.monotonic_us()
-            if now_us >= expire_at_us:
-                expired = islice(reader.history().find_expired(now_us), _ROWS_PER_COMMAND)
+            monotonic_us = self._context.builder.monotonic_us()
+            if monotonic_us >= expire_at_us:
+                expired = islice(reader.history().find_expired(monotonic_us), _ROWS_PER_COMMAND)
                 keys = await asyncio.to_thread(list[bytes], expired)
-                if self._context.builder.monotonic_us() < now_us:
+                if self._context.builder.monotonic_us() < monotonic_us:
                     continue  # The clock was ahead, and has been corrected.
                 if keys:
                     await self._record((), keys)
                 else:
-                    expire_at_us = now_us + _EXPIRY_US
+                    expire_at_us = monotonic_us + _EXPIRY_US
 
             await asyncio.sleep(_POLL_S)
 
     async def _check(self, reader: TaskReader, recorded: dict[str, str]) -> list[_Row]:
         """Return the rows for the periods that have started or ended, and update ``recorded`` with them."""
-        now_us = self._context.clock.now_us()
+        wall_us = self._context.clock.wall_us()
         ages_us = self._dispatcher.overdue_us
         overdue = {name for name, age_us in ages_us.items() if age_us >= _LATE_US}
 
@@ -149,13 +149,13 @@ class HistoryKeeper:
                 del recorded[name]
             elif name in ages_us:  # A new leader may not have measured the namespace yet.
                 del recorded[name]
-                rows.append((name, "caught_up", {"is_paused": settings.is_paused(now_us)}))
+                rows.append((name, "caught_up", {"is_paused": settings.is_paused(wall_us)}))
 
-        rows += await self._check_overdue(reader, overdue, recorded, now_us)
+        rows += await self._check_overdue(reader, overdue, recorded, wall_us)
         return rows
 
     async def _check_overdue(
-        self, reader: TaskReader, overdue: set[str], recorded: dict[str, str], now_us: int
+        self, reader: TaskReader, overdue: set[str], recorded: dict[str, str], wall_us: int
     ) -> list[_Row]:
         """Sample why each namespace is overdue, and return the rows for the causes that have changed.
 
@@ -176,19 +176,19 @@ class HistoryKeeper:
                 consumers[name], credit[name], running, settings.max_concurrency, settings.rate_limit
             )
 
-            delay = previous.get(name) or _Delay(now_us, Counter())
+            delay = previous.get(name) or _Delay(wall_us, Counter())
             delay.causes[sample] += 1
             self._delays[name] = delay
-            if now_us - delay.since_us < _MIN_OVERDUE_US:
+            if wall_us - delay.since_us < _MIN_OVERDUE_US:
                 continue
 
             cause, _ = delay.causes.most_common(1)[0]
             if recorded.get(name) != cause:
-                if _is_recent(reader, name, cause, now_us):
+                if _is_recent(reader, name, cause, wall_us):
                     continue
                 rows.append((name, "overdue", {"cause": cause, "since": format_time_us(delay.since_us)}))
                 recorded[name] = cause
-            self._delays[name] = _Delay(now_us, Counter())  # The next window starts.
+            self._delays[name] = _Delay(wall_us, Counter())  # The next window starts.
         return rows
 
     async def _count_consumers(self, names: set[str]) -> tuple[Counter[str], Counter[str]]:
@@ -207,12 +207,12 @@ class HistoryKeeper:
         await self._context.forwarding.execute(command, _COMMIT_TIMEOUT_S)
 
 
-def _is_recent(reader: TaskReader, name: str, cause: str, now_us: int) -> bool:
+def _is_recent(reader: TaskReader, name: str, cause: str, wall_us: int) -> bool:
     """Return True if a namespace's last row has the same cause and is younger than `_MIN_REPEAT_US`."""
     latest = reader.history().read_latest(name, "overdue")
     if latest is None or json.loads(latest.detail)["cause"] != cause:
         return False
-    return now_us - reader.clock().to_wall_clock(latest.at_us) < _MIN_REPEAT_US
+    return wall_us - reader.clock().to_wall_clock(latest.at_us) < _MIN_REPEAT_US
 
 
 def _read_open_periods(reader: TaskReader) -> dict[str, str]:

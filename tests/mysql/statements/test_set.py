@@ -31,7 +31,7 @@ async def test_context_follows_the_session() -> None:
     assert context.consistency is Consistency.LINEARIZABLE
     assert context.user_variables == {"limit": 3}
     assert context.sql_mode == {"ONLY_FULL_GROUP_BY"}
-    assert context.now_us == NOW_US
+    assert context.wall_us == NOW_US
 
 
 @pytest.mark.usefixtures("exact_timeouts")

@@ -119,7 +119,7 @@ class Leader:
         machine = world.machine
         self.builder = CommandBuilder(
             peer.time.now_us,
-            lambda: machine.clock_us,
+            lambda: machine.applied_monotonic_us,
             lambda: machine.cluster_version,
             lambda: machine.clock.offset_us,
         )
@@ -489,7 +489,7 @@ class MinorityHistory(History):
     def apply(self, command: bytes) -> bytes:
         """Check the time between any two writes, which decides when leases and retention periods end."""
         result = super().apply(command)
-        error_us = self.machine.clock_us - self.now_us
+        error_us = self.machine.applied_monotonic_us - self.now_us
         self.lowest_error_us = min(self.lowest_error_us, error_us)
         # A held command is applied a few round trips after it was stamped.
         if (gained_us := error_us - self.lowest_error_us) > self.tolerance_us + 10 * self.jitter_us:
@@ -694,7 +694,7 @@ async def test_catching_up_after_a_lag_shortens_a_delay_by_at_most_the_normal_sk
         await history.run(2 * COMPARED_US)
         await history.create(at_time=False, ahead_us=5 * SECOND)
         task_id = next(reversed(history.wanted))
-        assert history.now_us - history.machine.clock_us > lag_us // 2
+        assert history.now_us - history.machine.applied_monotonic_us > lag_us // 2
         leader.uptime_error_us += DAY
         await history.run(6 * SECOND)
         assert task_id not in history.wanted, "the task must be delivered, and `judge` checks how early"
@@ -725,7 +725,7 @@ async def test_cluster_does_not_follow_a_clock_that_catches_up_while_a_voter_is_
 
         await history.create(at_time=False, ahead_us=10 * SECOND)
         task_id = next(reversed(history.wanted))
-        assert history.now_us - history.machine.clock_us > 10 * STEP_US, "cluster time must lag"
+        assert history.now_us - history.machine.applied_monotonic_us > 10 * STEP_US, "cluster time must lag"
         await history.run(12 * SECOND)
         assert task_id not in history.wanted, "the task must be delivered, and `judge` checks how early"
 

@@ -70,7 +70,7 @@ def build_creates(creator: Any) -> TaskCreates:
         lambda *_: None,
         lambda *_: None,
         on_stream=lambda _: lambda _: None,
-        clock_us=lambda: 0,
+        wall_us=lambda: 0,
         rejections=build_rejection_log(),
     )
 

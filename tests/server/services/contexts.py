@@ -22,7 +22,7 @@ def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> 
     defaults: dict[str, Any] = dict.fromkeys(field.name for field in fields(ServiceContext)) | {
         "state": SimpleNamespace(reader=lambda: reader, store=lambda: None, offset_us=lambda: 0),
         "bulk_turns": BulkTurns(),
-        "clock": SimpleNamespace(now_us=lambda: now_us),
+        "clock": SimpleNamespace(wall_us=lambda: now_us),
         "reports": SimpleNamespace(check_disk_space=lambda *_, **__: None),
     }
     return ServiceContext(**defaults | components)
@@ -30,6 +30,6 @@ def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> 
 
 def build_rejection_log(guard: Guard | None = None, wall_us: Callable[[], int] = int) -> RejectionLog:
     """Return a log that exports no metric."""
-    clock: Any = SimpleNamespace(now_us=wall_us)
+    clock: Any = SimpleNamespace(wall_us=wall_us)
     metrics: Any = SimpleNamespace(record_rejected=lambda *_: None)
     return RejectionLog(guard, clock, metrics)

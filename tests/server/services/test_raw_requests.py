@@ -57,7 +57,7 @@ class Leader:
         self.has_disk_space = True
         self.context = build_context(
             state=SimpleNamespace(reader=lambda: self.reader, offset_us=lambda: 0, machine=self.machine),
-            clock=SimpleNamespace(now_us=lambda: self.log.now_us),
+            clock=SimpleNamespace(wall_us=lambda: self.log.now_us),
             builder=self.log.builder,
             forwarding=SimpleNamespace(
                 is_ready_leader=True, execute_change=self._execute_change, catch_up=lambda _: asyncio.sleep(0)

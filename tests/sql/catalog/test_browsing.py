@@ -70,10 +70,12 @@ async def server(tmp_path: Path) -> AsyncIterator[Server]:
     machine = opened(tmp_path / "state")
     history = History(3, machine)
     history.grow(200)
-    history.log.create(machine, [NewTask("many", {}, b"[%d]" % n, machine.clock_us) for n in range(200)])
+    history.log.create(
+        machine, [NewTask("many", {}, b"[%d]" % n, machine.applied_monotonic_us) for n in range(200)]
+    )
     (service, _), connections = create_service(machine), ConnectionRegistry()
     users = SimpleNamespace(by_name=USERS.get)
-    front = Front(service, Z4Catalog(), connections, lambda: machine.clock_us, users=users)
+    front = Front(service, Z4Catalog(), connections, lambda: machine.applied_monotonic_us, users=users)
     wire = WireServer(front, None, connections=connections)
     yield Server(await wire.start(listening_sockets("127.0.0.1", 0)))
     await wire.stop(1)

@@ -38,7 +38,7 @@ one = record.Record(record.new_record(
     created_at_us=1, due_us=2, metadata_text=b"{}", payload=b"load", request_id=b"r"
 ))
 one.colour = 7
-leased = record.apply_lease(one.encode(), 2, 9, owner=b"w", until_us=5, stamp_us=3, clock_us=3)
+leased = record.apply_lease(one.encode(), 2, 9, owner=b"w", until_us=5, stamp_us=3, wall_us=3)
 done, _ = record.apply_ack(leased, 9, 4)
 header = record.read_header(done)
 assert header.colour == 7 and record.inline_payload(done, header) == b"load"

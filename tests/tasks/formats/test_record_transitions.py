@@ -33,7 +33,7 @@ def test_fast_lease_matches_lease_through_record(
     record = Record(stored[0])
     due_us = record.next_attempt_at_us
     found = apply_lease(
-        stored[0], due_us, token, owner=owner, until_us=until_us, stamp_us=stamp_us, clock_us=clock_us
+        stored[0], due_us, token, owner=owner, until_us=until_us, stamp_us=stamp_us, wall_us=clock_us
     )
     expired = record.expire_at_us != NONE and record.expire_at_us <= clock_us
     if expired or due_us > (clock_us if record.flags & FLAG_BY_CLOCK else stamp_us):
@@ -63,7 +63,7 @@ def test_fast_transitions_require_matching_state_time_and_token(
 ) -> None:
     record = Record(stored[0])
     lease = apply_lease(
-        stored[0], at_us, token, owner=b"owner", until_us=at_us, stamp_us=at_us, clock_us=at_us
+        stored[0], at_us, token, owner=b"owner", until_us=at_us, stamp_us=at_us, wall_us=at_us
     )
     assert lease is None or (record.state, record.next_attempt_at_us) == (State.SCHEDULED, at_us)
     done = apply_ack(stored[0], token, at_us)

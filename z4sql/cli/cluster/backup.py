@@ -260,7 +260,7 @@ def restore(options: argparse.Namespace) -> None:
         now_us = time.time_ns() // 1000
         with preserve_ownership(state_dir, log_dir):
             restored = restore_backup(
-                _input_path(options.file), state_dir, log_dir, now_us=now_us, paused=options.paused
+                _input_path(options.file), state_dir, log_dir, wall_us=now_us, paused=options.paused
             )
     except KeyboardInterrupt:
         raise CommandError("interrupted; nothing was restored", INTERRUPTED) from None
@@ -319,7 +319,7 @@ def recover(options: argparse.Namespace) -> None:
         log_dir = settings.peer_data_dir
         with preserve_ownership(state_dir, log_dir):
             survivor = inspect_survivor(state_dir, log_dir)
-        written_at = datetime.fromtimestamp(survivor.clock_us / 1e6, UTC)
+        written_at = datetime.fromtimestamp(survivor.last_write_us / 1e6, UTC)
 
         if not survivor.others and not survivor.has_lost_entries:
             print(

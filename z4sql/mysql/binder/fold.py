@@ -316,7 +316,7 @@ class ConstantFolder:
         As the MySQL manual specifies, fractional seconds are truncated rather than rounded.
         """
         resolution_us: int = 10 ** (6 - digits)
-        truncated_us = self._context.now_us // resolution_us * resolution_us
+        truncated_us = self._context.wall_us // resolution_us * resolution_us
         return DateTime(from_utc_us(truncated_us, zone or self.zone))
 
     def user_variable(self, node: exp.Expression) -> Constant | None:

@@ -298,22 +298,24 @@ class Session:
     def max_allowed_packet(self) -> int:
         return int(self.variable("max_allowed_packet") or 0)
 
-    def context(self, now_us: int, *, hinted_time_ms: int = 0, grant: Grant = EVERYTHING) -> StatementContext:
+    def context(
+        self, wall_us: int, *, hinted_time_ms: int = 0, grant: Grant = EVERYTHING
+    ) -> StatementContext:
         """Return a snapshot of the session state for one statement. Later SET statements do not affect it.
 
         Args:
-            now_us: The statement's start time, in UTC microseconds.
+            wall_us: The statement's start time, in UTC microseconds.
             hinted_time_ms: The value of a MAX_EXECUTION_TIME hint, or 0 if there is none.
             grant: The rows that the user is permitted to read.
         """
         # `SET timestamp` fixes the time that statements see, unless it is 0.
         fixed_us = round(float(self._set.get("timestamp") or 0) * 1_000_000)
         if fixed_us:
-            now_us = fixed_us
+            wall_us = fixed_us
 
         session_values = dict(self._set)
         session_values["pseudo_thread_id"] = self.connection_id
-        session_values["timestamp"] = now_us / 1_000_000
+        session_values["timestamp"] = wall_us / 1_000_000
         session_values["error_count"] = self.variable("error_count")
         session_values["warning_count"] = self.variable("warning_count")
 
@@ -325,7 +327,7 @@ class Session:
             return self.server_variable(name)
 
         return StatementContext(
-            now_us=now_us,
+            wall_us=wall_us,
             time_zone=self._time_zone,
             database=self.database,
             user=self.user,

@@ -187,8 +187,7 @@ class RestoreResult:
 class Survivor:
     """A summary of a stopped peer's data, which ``z4 recover`` shows before it changes anything.
 
-    `clock_us` is the time of the peer's last write in microseconds since the Unix epoch, or 0 if there was
-    none.
+    `last_write_us` is the wall-clock time of the peer's last write, or 0 if there was none.
     """
 
     name: str
@@ -203,12 +202,12 @@ class Survivor:
     them.
     """
     last_index: int
-    clock_us: int
+    last_write_us: int
     has_lost_entries: bool = False
     """True if entries that were already synced to disk are missing from the peer's Raft log."""
 
 
-def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: bool) -> RestoreResult:
+def restore(file: Path, state_dir: Path, log_dir: Path, *, wall_us: int, paused: bool) -> RestoreResult:
     """Restore a backup into the empty data directories of one peer.
 
     A peer started on these directories, under any name, forms a new cluster. Leased tasks are released. A
@@ -219,7 +218,7 @@ def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: 
         file: The backup file or pipe.
         state_dir: The directory for the state, which must be empty or missing.
         log_dir: The directory for the Raft log, which must be empty or missing.
-        now_us: The current time, in microseconds since the Unix epoch.
+        wall_us: The current time, in microseconds since the Unix epoch.
         paused: Whether to pause every namespace.
 
     Raises:
@@ -240,7 +239,7 @@ def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: 
         for directory in (state_dir, log_dir):
             directory.mkdir(mode=PRIVATE, parents=True, exist_ok=True)
         with file.open("rb") as source, _new_log(log_dir) as log:
-            return _install_backup(source, state_dir, log, now_us, paused=paused)
+            return _install_backup(source, state_dir, log, wall_us, paused=paused)
     except BaseException as problem:
         for directory in new_directories:
             with suppress(OSError):
@@ -313,7 +312,7 @@ def _new_log(directory: Path) -> Iterator[RocksLogStore]:
 
 
 def _install_backup(
-    source: BinaryIO, state_dir: Path, log: RocksLogStore, now_us: int, *, paused: bool
+    source: BinaryIO, state_dir: Path, log: RocksLogStore, wall_us: int, *, paused: bool
 ) -> RestoreResult:
     """Unpack a backup into `state_dir`, and prepare `log` so that the peer starts a new cluster from it."""
     staging = state_dir / STAGING_DIRECTORY
@@ -324,7 +323,7 @@ def _install_backup(
         shards = _split_by_shard(staging)
         _verify_stores(staging, shards)
 
-        seed, due = _prepare_state(staging / str(TASKS), info, now_us, paused=paused)
+        seed, due = _prepare_state(staging / str(TASKS), info, wall_us, paused=paused)
         sync_tree(staging)
 
         for shard in shards:
@@ -392,7 +391,7 @@ def _split_by_shard(staging: Path) -> list[ShardId]:
     return sorted(shards, reverse=True)
 
 
-def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tuple[Seed, int]:
+def _prepare_state(state: Path, info: BackupInfo, wall_us: int, *, paused: bool) -> tuple[Seed, int]:
     """Prepare a backup's task store for use by a new cluster, which includes releasing all leases.
 
     Returns:
@@ -407,9 +406,9 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
                 f"{info.applied_index}"
             )
 
-        monotonic_us = now_us - machine.clock.offset_us
+        monotonic_us = wall_us - machine.clock.offset_us
         builder = CommandBuilder(
-            lambda: monotonic_us, lambda: machine.clock_us, lambda: machine.cluster_version
+            lambda: monotonic_us, lambda: machine.applied_monotonic_us, lambda: machine.cluster_version
         )
         _release_all_leases(machine, builder, paused=paused)
 
@@ -491,7 +490,7 @@ def inspect_survivor(state_dir: Path, log_dir: Path) -> Survivor:
         created = _created_shards(store, state_dir, identity)
         log_states = store.watermarks().logs.values()
         # The log may hold writes that are newer than the state.
-        last_write_us = max([machine.clock_us, *map(_stamp_us, log.tail)])
+        stamp_us = max([machine.applied_monotonic_us, *map(_stamp_us, log.tail)])
 
         return Survivor(
             name=identity.name,
@@ -502,7 +501,7 @@ def inspect_survivor(state_dir: Path, log_dir: Path) -> Survivor:
             lacking=tuple(name for shard, name in created.items() if shard not in replicas),
             last_index=max(log.last_index, log.applied),
             has_lost_entries=any(log_state.repair_target != NO_LOG for log_state in log_states),
-            clock_us=machine.clock.to_wall_clock(last_write_us),
+            last_write_us=machine.clock.to_wall_clock(stamp_us),
         )
 
 

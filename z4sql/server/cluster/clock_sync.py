@@ -201,7 +201,7 @@ class ClockSynchronizer:
         if not is_ready:
             self._builder.forget_stamps()
             if self._inherited_write_us is None:
-                self._inherited_write_us = machine.clock_us
+                self._inherited_write_us = machine.applied_monotonic_us
 
         skewed_before = time.skewed_clocks
         was_synchronized = time.is_synchronized
@@ -210,7 +210,7 @@ class ClockSynchronizer:
             responses,
             voters,
             offset_us=machine.clock.offset_us,
-            last_write_us=machine.clock_us,
+            last_write_us=machine.applied_monotonic_us,
         )
         has_jumped = abs(behind_us) > STEP_US
 
@@ -245,10 +245,10 @@ class ClockSynchronizer:
 
     def _log_catch_up(self, machine: TaskMachine) -> None:
         """Log how far cluster time has advanced since the last write, if that is more than `STEP_US`."""
-        if not machine.clock_us:
+        if not machine.applied_monotonic_us:
             return
 
-        stopped_us = self._host.time.now_us() - machine.clock_us
+        stopped_us = self._host.time.now_us() - machine.applied_monotonic_us
         if stopped_us > STEP_US:
             _log.info("clock_caught_up", by=_format_signed(stopped_us), by_s=stopped_us / 1e6)
 

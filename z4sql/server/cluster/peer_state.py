@@ -63,9 +63,9 @@ class PeerState:
             return None
         return self.machine.store
 
-    def clock_us(self) -> int:
+    def applied_monotonic_us(self) -> int:
         """Return the monotonic cluster time of the newest applied command."""
-        return 0 if self.machine is None else self.machine.clock_us
+        return 0 if self.machine is None else self.machine.applied_monotonic_us
 
     def scan_namespaces(self) -> Iterator[str]:
         """Yield the names of all namespaces and patterns, shortest first, or none if there is no replica.
@@ -132,7 +132,7 @@ class ClusterClock:
         self._time = host.time
         self._state = state
 
-    def now_us(self) -> int:
+    def wall_us(self) -> int:
         """Return the cluster's wall-clock time in microseconds since the epoch.
 
         Until this peer has learned the cluster time, the local system clock is used instead.

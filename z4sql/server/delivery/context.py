@@ -177,7 +177,7 @@ class DeliveryContext:
 
         return applied
 
-    def clock_us(self, monotonic_us: int) -> int:
+    def to_wall_us(self, monotonic_us: int) -> int:
         """Convert monotonic cluster time to wall-clock time, using the current offset."""
         return monotonic_us + self.state.clock().offset_us
 

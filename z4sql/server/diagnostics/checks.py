@@ -130,12 +130,12 @@ def compute_alerts(
         unreported = [entry for entry in workload.namespaces if entry.name not in reported]
         alerts += _check_unserved(reader, unreported, consumers)
 
-    now_us = to_epoch_us(now)
-    alerts += _check_schedules(reader, grant, now_us, notes)
+    wall_us = to_epoch_us(now)
+    alerts += _check_schedules(reader, grant, wall_us, notes)
     alerts += _check_pauses_and_quotas(reader, grant, workload.namespaces, now)
     with suppress(StorageError):  # A snapshot is replacing the state.
-        alerts += _check_losses(reader, workload.namespaces, now_us)
-        alerts += _check_paused_keys(reader, workload.namespaces, now_us, notes)
+        alerts += _check_losses(reader, workload.namespaces, wall_us)
+        alerts += _check_paused_keys(reader, workload.namespaces, wall_us, notes)
 
     return sorted(alerts, key=lambda alert: -alert.tasks), notes
 
@@ -152,7 +152,7 @@ def _check_stuck_groups(groups: Sequence[StuckGroup], notes: list[str]) -> list[
     return alerts[:_MAX_LISTED]
 
 
-def _check_losses(reader: TaskReader, namespaces: Sequence[NamespaceStatus], now_us: int) -> Iterator[Alert]:
+def _check_losses(reader: TaskReader, namespaces: Sequence[NamespaceStatus], wall_us: int) -> Iterator[Alert]:
     """Yield an alert for each namespace that has dead hooks, and for each with expiries in the last day."""
     clock = reader.clock()
     for entry in namespaces:
@@ -165,7 +165,7 @@ def _check_losses(reader: TaskReader, namespaces: Sequence[NamespaceStatus], now
             continue
 
         expiries = reader.history().read_newest_first(entry.name, "expired", is_merged=True)
-        recent = list(takewhile(lambda row: row.last_us + clock.offset_us > now_us - DAY_US, expiries))
+        recent = list(takewhile(lambda row: row.last_us + clock.offset_us > wall_us - DAY_US, expiries))
         if recent:
             oldest = recent[-1]
             since = to_datetime(clock.to_wall_clock(oldest.at_us))
@@ -173,7 +173,7 @@ def _check_losses(reader: TaskReader, namespaces: Sequence[NamespaceStatus], now
 
 
 def _check_paused_keys(
-    reader: TaskReader, namespaces: Sequence[NamespaceStatus], now_us: int, notes: list[str]
+    reader: TaskReader, namespaces: Sequence[NamespaceStatus], wall_us: int, notes: list[str]
 ) -> Iterator[Alert]:
     """Yield an alert for each namespace in which a paused limit key has delayed a task by more than a day."""
     owners = set(reader.list_lane_owners())
@@ -198,7 +198,7 @@ def _check_paused_keys(
         for lane in paused_lanes:
             for head in lane.heads.values():
                 due_us = head.at_us if head.by_clock else head.at_us + offset_us
-                delays.append((now_us - due_us, lane.text))
+                delays.append((wall_us - due_us, lane.text))
 
         overdue_keys = {key for age_us, key in delays if age_us > DAY_US}
         if overdue_keys:
@@ -282,23 +282,23 @@ def _check_pauses_and_quotas(
     return pauses[:_MAX_LISTED] + quotas[:_MAX_LISTED]
 
 
-def _check_schedules(reader: TaskReader, grant: Grant, now_us: int, notes: list[str]) -> list[Alert]:
+def _check_schedules(reader: TaskReader, grant: Grant, wall_us: int, notes: list[str]) -> list[Alert]:
     """Return alerts for the schedules that are late or have skipped runs, in the namespaces of `grant`.
 
     If some are omitted, add a note to `notes`.
     """
     alerts = []
     try:
-        all_late = reader.late_schedules(now_us - _LATE_SCHEDULE_US)
+        all_late = reader.late_schedules(wall_us - _LATE_SCHEDULE_US)
         late = ((namespace, name) for namespace, name in all_late if grant.allows(namespace))
         for namespace, name in islice(late, _MAX_LISTED):
             schedule = reader.schedule(namespace, name)
-            if schedule is not None and schedule.is_due(now_us):
-                error = find_error(schedule, reader.quotas_covering(namespace), now_us)
-                lateness = timedelta(microseconds=schedule.lateness_us(now_us))
+            if schedule is not None and schedule.is_due(wall_us):
+                error = find_error(schedule, reader.quotas_covering(namespace), wall_us)
+                lateness = timedelta(microseconds=schedule.lateness_us(wall_us))
                 alerts.append(create_late_schedule_alert(namespace, name, lateness, str(error or "")))
 
-        skipping = _find_skipping_schedules(reader, grant, now_us)
+        skipping = _find_skipping_schedules(reader, grant, wall_us)
         alerts += islice(skipping, _MAX_LISTED)
 
         # Anything that remains in the two iterators has been omitted.
@@ -309,10 +309,10 @@ def _check_schedules(reader: TaskReader, grant: Grant, now_us: int, notes: list[
     return alerts
 
 
-def _find_skipping_schedules(reader: TaskReader, grant: Grant, now_us: int) -> Iterator[Alert]:
+def _find_skipping_schedules(reader: TaskReader, grant: Grant, wall_us: int) -> Iterator[Alert]:
     """Return alerts for the active schedules that have recently skipped a run, round-robin by namespace."""
     alerts: dict[str, list[Alert]] = defaultdict(list)
-    since_us = now_us - _RECENT_SKIP_US
+    since_us = wall_us - _RECENT_SKIP_US
 
     for number, (namespace, name, history) in enumerate(reader.schedule_histories()):
         if number % _HISTORIES_PER_SLICE == 0:

@@ -55,21 +55,23 @@ class NamespaceStatus:
 
 
 class _FirstDue(NamedTuple):
+    """The cached due time of a namespace's first waiting task. Times are wall-clock times."""
+
     due_us: int | None
     tasks: Mapping[State, int]
     read_us: int
     until_us: int
 
-    def is_valid(self, tasks: Mapping[State, int], now_us: int) -> bool:
+    def is_valid(self, tasks: Mapping[State, int], wall_us: int) -> bool:
         """Return True if this cache entry can still be used.
 
         The entry becomes invalid in either of these cases:
 
         - The namespace's current task counts, `tasks`, differ from the counts at the time of caching.
-        - The cached due time was in the future when it was read, and `now_us` has since reached it. The task
+        - The cached due time was in the future when it was read, and `wall_us` has since reached it. The task
           may have been postponed in the meantime, so the time must be read again.
         """
-        became_due = self.due_us is not None and self.read_us < self.due_us <= now_us
+        became_due = self.due_us is not None and self.read_us < self.due_us <= wall_us
         return self.tasks == tasks and not became_due
 
 
@@ -85,33 +87,33 @@ class FirstDueCache:
         self._entries: dict[str, _FirstDue] = {}
 
     def since(
-        self, reader: TaskReader, waiting: Mapping[str, Mapping[State, int]], now_us: int
+        self, reader: TaskReader, waiting: Mapping[str, Mapping[State, int]], wall_us: int
     ) -> dict[str, int]:
         """Return the due time of the oldest due task that is not leased, for each namespace that has one.
 
         Args:
             reader: Reads the due times that are not cached.
             waiting: The namespaces to check, each with its current task counts by state.
-            now_us: The time at which a task must be due, in microseconds since the epoch.
+            wall_us: The time at which a task must be due, in microseconds since the epoch.
         """
         # Several threads can run this method, so it builds a new dictionary and never changes the shared one.
-        entries = {name: entry for name, entry in self._entries.items() if now_us <= entry.until_us}
+        entries = {name: entry for name, entry in self._entries.items() if wall_us <= entry.until_us}
         outdated = [
             name
             for name, tasks in waiting.items()
-            if name not in entries or not entries[name].is_valid(tasks, now_us)
+            if name not in entries or not entries[name].is_valid(tasks, wall_us)
         ]
 
         all_dues = reader.first_dues_us() if len(outdated) > _MAX_SINGLE_READS else None
         for name in outdated:
             due_us = reader.first_due_us(name) if all_dues is None else all_dues.get(name)
             # Add jitter so that the entries do not all expire at the same time.
-            until_us = now_us + int(_DUE_TTL_US * (0.5 + random()))  # noqa: S311
-            entries[name] = _FirstDue(due_us, waiting[name], now_us, until_us)
+            until_us = wall_us + int(_DUE_TTL_US * (0.5 + random()))  # noqa: S311
+            entries[name] = _FirstDue(due_us, waiting[name], wall_us, until_us)
         self._entries = entries
 
         firsts = {name: entries[name].due_us for name in waiting}
-        return {name: due_us for name, due_us in firsts.items() if due_us is not None and due_us <= now_us}
+        return {name: due_us for name, due_us in firsts.items() if due_us is not None and due_us <= wall_us}
 
 
 def read_namespaces(
@@ -121,12 +123,12 @@ def read_namespaces(
 
     This function blocks on disk reads, so run it in a thread.
     """
-    now_us = int(now.timestamp() * 1e6)
+    wall_us = int(now.timestamp() * 1e6)
     counts = reader.counts_of_namespaces()
     settings = {
         name: one for name, one in reader.namespaces().items() if grant.everything or grant.allows(name)
     }
-    paused = {name: one.is_paused(now_us) for name, one in settings.items()}
+    paused = {name: one.is_paused(wall_us) for name, one in settings.items()}
     no_tasks = dict.fromkeys(State, 0)
     tasks = {name: counts.get(name, no_tasks) for name in settings}
 
@@ -134,7 +136,7 @@ def read_namespaces(
     waiting = {
         name: counted for name, counted in tasks.items() if counted[State.SCHEDULED] and not paused[name]
     }
-    due_since_us = dues.since(reader, waiting, now_us - _LATE_US)
+    due_since_us = dues.since(reader, waiting, wall_us - _LATE_US)
 
     statuses = []
     for name, counted in tasks.items():

@@ -141,7 +141,7 @@ class Admin:
         info.applied_index = status.applied
         info.cluster_version = 0 if reader is None else self._builder.cluster_version()
         self._fill_search_index(info)
-        set_timestamp(info.now, self._clock.now_us())
+        set_timestamp(info.now, self._clock.wall_us())
 
         sample = self._host_monitor.latest
         if sample is not None:

@@ -76,7 +76,7 @@ class TaskCreates:
         on_batch: Callable[[Mapping[str, int], CallHeaders], None],
         *,
         on_stream: Callable[[Context], Callable[[str], None]],
-        clock_us: Callable[[], int],
+        wall_us: Callable[[], int],
         rejections: RejectionLog,
     ) -> None:
         """Initialize the handlers.
@@ -86,11 +86,11 @@ class TaskCreates:
             on_created: Called with the method, the namespace and the number of tasks that this peer accepted.
             on_batch: Called for each batch with its task counts by namespace and the context of its call.
             on_stream: Called for each stream. It returns a function that receives the namespace of each task.
-            clock_us: Returns the wall-clock time of the cluster.
+            wall_us: Returns the wall-clock time of the cluster.
             rejections: Records the rejected items of batches and streams. `Methods` reports failed calls.
         """
         self._rejections = rejections
-        self._clock_us = clock_us
+        self._wall_us = wall_us
         self._on_batch = on_batch
         self._on_stream = on_stream
         self._creator = creator
@@ -154,7 +154,7 @@ class TaskCreates:
 
         self._on_created(method, task.namespace, 1)
         response.forwarded_to = result.forwarded_to
-        fill_created_task(response.task, task, created, self._clock_us)
+        fill_created_task(response.task, task, created, self._wall_us)
         return None
 
     async def create_task_stream(self, context: Context) -> None:

@@ -58,15 +58,15 @@ class EvidenceReader:
     """Collects evidence for the tasks of one request. Its methods block, so call them in a thread."""
 
     def __init__(
-        self, reader: TaskReader, leases: Mapping[int, LeaseBatch], grant: Grant, now_us: int
+        self, reader: TaskReader, leases: Mapping[int, LeaseBatch], grant: Grant, wall_us: int
     ) -> None:
         """Create a reader for a user with ``grant``. ``leases`` is a copy of the open leases by token."""
         self.reader = reader
         self.clock = reader.clock()
-        self.now = to_datetime(now_us)
+        self.now = to_datetime(wall_us)
         self._leases = leases
         self._grant = grant
-        self._now_us = now_us
+        self._wall_us = wall_us
         self._small_namespace: tuple[str, list[_Row]] = "", []
         """The last namespace that was read completely. A request's tasks are ordered by namespace."""
         self._first_failures_us: dict[bytes, dict[str, int]] = {}
@@ -80,7 +80,7 @@ class EvidenceReader:
 
         request = pb.GetTaskRequest(namespace=namespace, task_id=task_id)
         try:
-            found = read_task(self.reader, request, self._now_us, self._grant.allows)
+            found = read_task(self.reader, request, self._wall_us, self._grant.allows)
         except (CallError, InvalidTask):
             return None
         return Task._from_message(task_message(found))
@@ -193,7 +193,7 @@ class EvidenceReader:
 
         # Until its start is reported, an attempt has the time of its lease. A recent lease proves nothing,
         # because its start may not have been replicated yet.
-        started_by_us = self._now_us - self.clock.offset_us - _START_DELAY_US
+        started_by_us = self._wall_us - self.clock.offset_us - _START_DELAY_US
         has_lease_time = Record(data).last_attempt_at_us == terms.granted_us
         is_unstarted = has_lease_time and terms.granted_us < started_by_us
 
@@ -253,7 +253,7 @@ class EvidenceReader:
             return None
 
         settings = self.reader.settings(blocker.namespace)
-        if settings and settings.is_paused(self._now_us):
+        if settings and settings.is_paused(self._wall_us):
             return replace(blocker, blocked_by="its namespace is paused")
         return blocker
 

@@ -98,7 +98,7 @@ class Explainer:
             # The thread needs a copy, because the leases change while it runs.
             machine = self._state.machine
             leases = machine.tables.lease_batches.by_token.copy() if machine else {}
-            source = EvidenceReader(require_open(self._state.reader()), leases, grant, self._clock.now_us())
+            source = EvidenceReader(require_open(self._state.reader()), leases, grant, self._clock.wall_us())
 
             # The iterator is lazy, so the work happens in `_take_slice`.
             pending = chain.from_iterable(

@@ -74,7 +74,7 @@ class Namespaces:
         return message
 
     async def _count_due(self, name: str, deadline_s: float) -> int:
-        monotonic_us = self._clock.now_us() - self._state.offset_us()
+        monotonic_us = self._clock.wall_us() - self._state.offset_us()
         return await self._due_counter.count(name, monotonic_us, deadline_s)
 
     def _settings(self, name: str) -> NamespaceSettings:
@@ -232,7 +232,7 @@ class Namespaces:
         for state, count in reader.counts(name).items():
             message.tasks[state.name.lower()] = count
 
-        due_since_us = reader.due_since_us(name, self._clock.now_us())
+        due_since_us = reader.due_since_us(name, self._clock.wall_us())
         if due_since_us is not None:
             set_timestamp(message.due_since, due_since_us)
 

@@ -86,7 +86,7 @@ class TaskReads:
 
         def read() -> Task:
             reader = require_open(self._state.reader())
-            return read_task(reader, request, self._clock.now_us(), partial(can_access, context))
+            return read_task(reader, request, self._clock.wall_us(), partial(can_access, context))
 
         # On a replica that lags, a unique key may still refer to an earlier task.
         linearizable = request.linearizable or bool(request.unique_key)
@@ -192,14 +192,14 @@ def poll_interval_s(waited_s: float, waiting: int) -> float:
 
 
 def read_task(
-    reader: TaskReader, request: pb.GetTaskRequest, clock_us: int, can_read: Callable[[str], bool]
+    reader: TaskReader, request: pb.GetTaskRequest, wall_us: int, can_read: Callable[[str], bool]
 ) -> Task:
     """Read a task from the local replica. For a scheduled task, also report the limit that blocks it.
 
     Args:
         reader: The reader of the local replica.
         request: The namespace of the task, and its ID or unique key.
-        clock_us: The wall-clock time of the cluster.
+        wall_us: The wall-clock time of the cluster.
         can_read: Tests whether a blocking task of a namespace may be named.
 
     Raises:
@@ -212,7 +212,7 @@ def read_task(
     if task.state is not State.SCHEDULED:
         return task
 
-    monotonic_us = clock_us - reader.clock().offset_us
+    monotonic_us = wall_us - reader.clock().offset_us
     kind, text = _find_blocker(reader, task, monotonic_us, can_read)
     return replace(task, blocker_kind=kind, blocked_by=text)
 
@@ -247,21 +247,23 @@ def task_not_found(request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> CallErr
     )
 
 
-def _find_blocker(reader: TaskReader, task: Task, now_us: int, can_read: Callable[[str], bool]) -> _Blocker:
+def _find_blocker(
+    reader: TaskReader, task: Task, monotonic_us: int, can_read: Callable[[str], bool]
+) -> _Blocker:
     """Return the kind and the description of the limit that blocks a due task, or two empty strings.
 
-    `now_us` is the current monotonic cluster time, which determines whether a rate limit still blocks the
+    `monotonic_us` is the current time, which determines whether a rate limit still blocks the
     task.
     """
     settings = reader.settings(task.namespace) or NamespaceSettings()
 
     lane = reader.read_lane(task)
     if lane is not None:
-        blocker = _find_lane_blocker(reader, task, lane, settings, now_us, can_read=can_read)
+        blocker = _find_lane_blocker(reader, task, lane, settings, monotonic_us, can_read=can_read)
         if blocker is not None:
             return blocker
 
-    description = _describe_namespace_limit(reader, task.namespace, settings, now_us)
+    description = _describe_namespace_limit(reader, task.namespace, settings, monotonic_us)
     if description:
         return "namespace", description
     return "", ""
@@ -272,7 +274,7 @@ def _find_lane_blocker(
     task: Task,
     lane: Lane,
     settings: NamespaceSettings,
-    now_us: int,
+    monotonic_us: int,
     *,
     can_read: Callable[[str], bool],
 ) -> _Blocker | None:
@@ -308,14 +310,14 @@ def _find_lane_blocker(
         return kind, f"{label} is paused because its concurrency limit is 0"
     if concurrency <= lane.running:
         return kind, f"{label} has reached its concurrency limit of {concurrency} ({lane.running} running)"
-    if lane.starts_from_us(now_us, limits, now_us) > now_us:
+    if lane.starts_from_us(monotonic_us, limits, monotonic_us) > monotonic_us:
         rate = format_rate(lane.rate_limit or settings.rate_limit_per_key)
         return kind, f"{label} has reached its rate limit of {rate}"
     return None
 
 
 def _describe_namespace_limit(
-    reader: TaskReader, namespace: str, settings: NamespaceSettings, now_us: int
+    reader: TaskReader, namespace: str, settings: NamespaceSettings, monotonic_us: int
 ) -> str:
     """Describe the limit that keeps a namespace from starting a task, or return "" if there is none."""
     running = reader.counts(namespace)[State.LEASED]
@@ -327,7 +329,7 @@ def _describe_namespace_limit(
 
     namespace_lane = reader.lane(namespace)
     limits = namespace_lane.limits(settings)
-    if namespace_lane.starts_from_us(now_us, limits, now_us) > now_us:
+    if namespace_lane.starts_from_us(monotonic_us, limits, monotonic_us) > monotonic_us:
         return f"the namespace has reached its rate limit of {format_rate(settings.rate_limit)}"
     return ""
 

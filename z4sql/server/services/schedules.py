@@ -140,14 +140,14 @@ class Schedules:
         name = specified.name or namespace
 
         async with self._lock_for(namespace, name):
-            now_us = await self._create_overdue_tasks(namespace, name, context)
+            wall_us = await self._create_overdue_tasks(namespace, name, context)
 
             previous = self._read(namespace, name)
             previous_plan = None if previous is None else previous.plan
-            checked = validate_plan(plan, previous_plan, now_us)
-            check_intent(checked, previous_plan, now_us)
+            checked = validate_plan(plan, previous_plan, wall_us)
+            check_intent(checked, previous_plan, wall_us)
 
-            await self._store(namespace, name, checked, now_us, context)
+            await self._store(namespace, name, checked, wall_us, context)
             return self._message(self._require_schedule(namespace, name))
 
     async def change(self, request: pb.ChangeScheduleRequest, context: Context) -> pb.ChangeScheduleResponse:
@@ -165,7 +165,7 @@ class Schedules:
                 await self._forwarding.execute_change(build_delete, context)
                 return pb.ChangeScheduleResponse(schedule=self._message(schedule))
 
-            now_us = await self._create_overdue_tasks(namespace, name, context)
+            wall_us = await self._create_overdue_tasks(namespace, name, context)
             schedule = self._require_schedule(namespace, name)
 
             if kind == "run_now":
@@ -176,15 +176,15 @@ class Schedules:
                 await self._forwarding.execute_change(lambda: self._commands.pause(schedule), context)
             else:  # resume
                 if schedule.plan.paused:
-                    record_interruption(schedule.plan, now_us)
+                    record_interruption(schedule.plan, wall_us)
                 schedule.plan.paused = False
-                await self._store(namespace, name, schedule.plan, now_us, context)
+                await self._store(namespace, name, schedule.plan, wall_us, context)
 
             changed = self._require_schedule(namespace, name)
             return pb.ChangeScheduleResponse(schedule=self._message(changed))
 
     async def _store(
-        self, namespace: str, name: str, plan: command_pb2.Schedule, now_us: int, context: Context
+        self, namespace: str, name: str, plan: command_pb2.Schedule, wall_us: int, context: Context
     ) -> None:
         """Commit the schedule definition `plan` under `namespace` and `name`.
 
@@ -192,9 +192,9 @@ class Schedules:
         otherwise.
         """
         previous = self._read(namespace, name)
-        keep_next = previous is not None and must_keep_next_time(previous, plan, now_us)
+        keep_next = previous is not None and must_keep_next_time(previous, plan, wall_us)
 
-        build_command = partial(self._commands.set, namespace, name, plan, now_us, keep_next=keep_next)
+        build_command = partial(self._commands.set, namespace, name, plan, wall_us, keep_next=keep_next)
         result = await self._forwarding.execute_change(build_command, context)
         raise_rejection("set_schedule", result)
 
@@ -235,10 +235,10 @@ class Schedules:
             yielding to the event loop, so that no run is repeated or skipped.
         """
         for _ in range(_MAX_CATCH_UP_COMMANDS):
-            now_us = self._commands.clock_us()
+            wall_us = self._commands.wall_us()
             schedule = self._read(namespace, name)
-            if schedule is None or not schedule.is_due(now_us):
-                return now_us
+            if schedule is None or not schedule.is_due(wall_us):
+                return wall_us
 
             quotas = require_open(self._state.reader()).quotas_covering(namespace)
             build_command = partial(self._commands.create_due_tasks, schedule, quotas)
@@ -247,7 +247,7 @@ class Schedules:
             except (InvalidTask, QuotaExceeded):
                 break
 
-        return self._commands.clock_us()
+        return self._commands.wall_us()
 
     def _read(self, namespace: str, name: str) -> Schedule | None:
         return require_open(self._state.reader()).schedule(namespace, name)
@@ -265,9 +265,9 @@ class Schedules:
     def _message(self, schedule: Schedule) -> pb.Schedule:
         """Build the Schedule message, with the next run times and the recent outcomes."""
         plan = schedule.plan
-        now_us = self._commands.clock_us()
+        wall_us = self._commands.wall_us()
         reader = require_open(self._state.reader())
-        error = find_error(schedule, reader.quotas_covering(schedule.namespace), now_us)
+        error = find_error(schedule, reader.quotas_covering(schedule.namespace), wall_us)
 
         message = pb.Schedule(
             namespace=schedule.namespace,
@@ -275,7 +275,7 @@ class Schedules:
             paused=plan.paused,
             tasks=schedule.count,
             error=str(error or ""),
-            lateness_ms=schedule.lateness_us(now_us) // 1_000,
+            lateness_ms=schedule.lateness_us(wall_us) // 1_000,
             skipped=pb.SkippedOccurrences(**schedule.skipped),
             **{name: getattr(plan, name) for name in _PLANNED},
         )
@@ -297,7 +297,7 @@ class Schedules:
         return message
 
 
-def check_intent(plan: command_pb2.Schedule, previous: command_pb2.Schedule | None, now_us: int) -> None:
+def check_intent(plan: command_pb2.Schedule, previous: command_pb2.Schedule | None, wall_us: int) -> None:
     """Reject new or changed schedule settings that are valid but almost certainly a mistake.
 
     An application can therefore still resubmit an existing schedule unchanged at every startup.
@@ -305,7 +305,7 @@ def check_intent(plan: command_pb2.Schedule, previous: command_pb2.Schedule | No
     Args:
         plan: The requested schedule definition, as returned by `validate_plan`.
         previous: The stored definition, or None if the schedule is new. Unchanged settings are not checked.
-        now_us: The current wall-clock time.
+        wall_us: The current wall-clock time.
 
     Raises:
         InvalidTask: If a setting is almost certainly a mistake. The message suggests an alternative.
@@ -320,10 +320,10 @@ def check_intent(plan: command_pb2.Schedule, previous: command_pb2.Schedule | No
 
     is_whole_days = plan.every_ms != 0 and plan.every_ms % _DAY_MS == 0
     if is_whole_days and not has_same_times(plan, previous):
-        _check_time_of_day(plan, now_us)
+        _check_time_of_day(plan, wall_us)
 
     if plan.jitter_ms and (plan.jitter_ms != previous.jitter_ms or not has_same_times(plan, previous)):
-        _check_jitter(plan, now_us)
+        _check_jitter(plan, wall_us)
 
     if _skips_missed_runs(plan) and not _skips_missed_runs(previous):
         raise InvalidTask(
@@ -421,11 +421,11 @@ def _count_days(month: int) -> int:
     return days
 
 
-def _check_time_of_day(plan: command_pb2.Schedule, now_us: int) -> None:
+def _check_time_of_day(plan: command_pb2.Schedule, wall_us: int) -> None:
     """Reject an interval of whole days whose local time would shift when the zone's offset changes."""
     calendar = Calendar(plan)
     zone = parse_zone(plan.time_zone)
-    first_us = calendar.after(now_us)
+    first_us = calendar.after(wall_us)
     if first_us is None:
         return
 
@@ -442,13 +442,13 @@ def _check_time_of_day(plan: command_pb2.Schedule, now_us: int) -> None:
         at_us = calendar.after(at_us)
 
 
-def _check_jitter(plan: command_pb2.Schedule, now_us: int) -> None:
+def _check_jitter(plan: command_pb2.Schedule, wall_us: int) -> None:
     """Reject a schedule whose random delay (jitter) is longer than the interval between two of its runs."""
     # UTC, because a day that daylight saving time shortens should not affect the result.
     calendar = Calendar(command_pb2.Schedule(cron=plan.cron, every_ms=plan.every_ms))
 
     runs_us: list[int] = []
-    after_us = now_us
+    after_us = wall_us
     for _ in range(_SAMPLED_OCCURRENCES):
         next_us = calendar.after(after_us)
         if next_us is None:

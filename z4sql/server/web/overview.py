@@ -219,7 +219,7 @@ class Overview:
         return _encode(workload, charts, [*self._history.list_alerts(), *alerts], notes)
 
     async def _read_workload(self, reader: TaskReader, grant: Grant) -> Workload:
-        now = datetime.fromtimestamp(self._clock.now_us() / 1e6, UTC)
+        now = datetime.fromtimestamp(self._clock.wall_us() / 1e6, UTC)
         try:
             namespaces = await asyncio.to_thread(read_namespaces, reader, grant, now, self._dues)
         except StorageError:

@@ -251,7 +251,7 @@ class RunBuilder:
         if AccessPath.STATE_INDEX not in scan.paths:
             tasks = self._open_tasks(scan, view, limits)
         elif table.state_view is not None:
-            tasks = StateSource(table.state_view, view, limits, request.context.now_us)
+            tasks = StateSource(table.state_view, view, limits, request.context.wall_us)
         else:
             by_state = StateFilterSource(table.states, view, limits)
             # The column cache is the fallback, for states whose tasks cannot be read through an index.
@@ -296,7 +296,7 @@ def _read_whole_table(
     patterns = select_patterns(plan.namespace_filters.get(source), request.context)
     kinds = plan.name_filters.get(source)
     read_table = READERS[table.name]
-    return read_table(TableRequest(view.store, request.context.now_us, patterns, kinds))
+    return read_table(TableRequest(view.store, request.context.wall_us, patterns, kinds))
 
 
 def _read_system_table(table: TableDefinition, request: QueryRequest) -> pa.Table:

@@ -203,8 +203,8 @@ class RangeScanPlanner:
         """Return `TablePlan.min_finished_us` if ``table`` is a recent view, or is joined to one."""
         if isinstance(table.view, View) and table.view.window_hours:
             # The view is defined with NOW(), which has no fractional seconds.
-            now_us = self._analyzer.context.now_us // _SECOND_US * _SECOND_US
-            return now_us - table.view.window_hours * _HOUR_US
+            wall_us = self._analyzer.context.wall_us // _SECOND_US * _SECOND_US
+            return wall_us - table.view.window_hours * _HOUR_US
 
         for plan in joined_plans:
             if plan.min_finished_us is not None:

@@ -51,7 +51,7 @@ CreateError = InvalidTask | Conflict | UniqueKeyHeld | QuotaExceeded
 class CreateCommand:
     """An encoded command that creates tasks, with the information needed to decode its result."""
 
-    __slots__ = ("_accepted", "_clock_us", "_etags", "_tasks", "data", "invalid")
+    __slots__ = ("_accepted", "_etags", "_tasks", "_wall_us", "data", "invalid")
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class CreateCommand:
         invalid: dict[int, InvalidTask],
         *,
         etags: Sequence[str] = (),
-        clock_us: int = 0,
+        wall_us: int = 0,
     ) -> None:
         """Store the command and the requested tasks.
 
@@ -71,7 +71,7 @@ class CreateCommand:
             accepted: The positions in ``tasks`` of the tasks that the command contains.
             invalid: The validation errors of the other tasks, by position.
             etags: The etags of the accepted tasks, if they were requested.
-            clock_us: The wall-clock time from which delays are measured.
+            wall_us: The wall-clock time from which delays are measured.
         """
         self.data = data
         """The encoded command, or None if no task is valid and there is nothing to propose."""
@@ -79,7 +79,7 @@ class CreateCommand:
         self._tasks = tasks
         self._accepted = accepted
         self._etags = etags
-        self._clock_us = clock_us
+        self._wall_us = wall_us
 
     def outcome(self, result: bytes | None) -> CreateResult:
         """Decode the state machine's result into task IDs and errors. Pass None if nothing was proposed."""
@@ -88,27 +88,27 @@ class CreateCommand:
         if result is None:
             return CreateResult(ids, problems)
 
-        outcome, first_sequence, clock_us = CREATED.unpack_from(result)
+        outcome, first_sequence, wall_us = CREATED.unpack_from(result)
         if outcome == CreateOutcome.CONFLICT:
             problems |= {position: Conflict("") for position in self._accepted}
         elif outcome == CreateOutcome.MIXED:
             self._read_items(result, ids, problems)
         else:
             # All valid tasks were created. Their IDs are not in the result, but follow from it.
-            new_ids = _format_new_ids(self._list_delivery_times(clock_us), first_sequence)
+            new_ids = _format_new_ids(self._list_delivery_times(wall_us), first_sequence)
             if self.invalid:
                 for position, task_id in zip(self._accepted, new_ids, strict=True):
                     ids[position] = task_id
             else:
                 ids = new_ids
 
-        return CreateResult(ids, problems, self._compute_etags(outcome, clock_us, result))
+        return CreateResult(ids, problems, self._compute_etags(outcome, wall_us, result))
 
-    def _list_delivery_times(self, clock_us: int) -> Sequence[int]:
-        """Return the delivery time of each valid task, with delays measured from ``clock_us``."""
-        return [self._tasks[position].due_us(clock_us) for position in self._accepted]
+    def _list_delivery_times(self, wall_us: int) -> Sequence[int]:
+        """Return the delivery time of each valid task, with delays measured from ``wall_us``."""
+        return [self._tasks[position].due_us(wall_us) for position in self._accepted]
 
-    def _compute_etags(self, outcome: int, clock_us: int, result: bytes) -> list[str]:
+    def _compute_etags(self, outcome: int, wall_us: int, result: bytes) -> list[str]:
         """Return the etag of each task that this command created, and empty strings for the others.
 
         A duplicate refers to an existing task, which may have changed. Its etag is therefore unknown.
@@ -118,7 +118,7 @@ class CreateCommand:
 
         # A result with another time belongs to an earlier attempt of the request, which created the tasks.
         etags = [""] * (len(self._accepted) + len(self.invalid))
-        if outcome == CreateOutcome.CONFLICT or clock_us != self._clock_us:
+        if outcome == CreateOutcome.CONFLICT or wall_us != self._wall_us:
             return etags
 
         all_created = outcome == CreateOutcome.DONE

@@ -57,7 +57,7 @@ class EncodedTasks:
         self._cluster_version = envelope.version
         self._stamp_us = envelope.stamp_us
         self._offset_us = offset_us
-        self._clock_us = self._stamp_us + offset_us
+        self._wall_us = self._stamp_us + offset_us
         self._needs_delays = needs_delays
         self._delays: dict[int, bytes] = {}
 
@@ -73,7 +73,7 @@ class EncodedTasks:
     def add(self, position: int, task: NewTask) -> None:
         """Encode the task at ``position`` in the request, or store its error in `invalid`."""
         try:
-            deliver_at_us = task.due_us(self._clock_us)
+            deliver_at_us = task.due_us(self._wall_us)
             check_time(task, deliver_at_us)
 
             ns_prefix = self.ns_prefixes.get(task.namespace)

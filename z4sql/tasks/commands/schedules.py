@@ -62,7 +62,7 @@ def has_same_times(plan: pb.Schedule, other: pb.Schedule) -> bool:
     return all(getattr(plan, name) == getattr(other, name) for name in _TIMES)
 
 
-def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, now_us: int) -> pb.Schedule:
+def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, wall_us: int) -> pb.Schedule:
     """Validate a requested schedule definition, fill in its defaults, and return the version to store.
 
     Applications typically submit their schedules again at every startup, so these rules apply if the schedule
@@ -75,7 +75,7 @@ def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, now_us: 
     Args:
         requested: The requested definition.
         previous: The stored definition, or None if the schedule is new.
-        now_us: The current wall-clock time.
+        wall_us: The current wall-clock time.
 
     Raises:
         InvalidTask: If a field is invalid, or if the schedule would never run again and its run times are
@@ -87,20 +87,20 @@ def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, now_us: 
     _complete_policies(plan)
 
     if previous is None:
-        plan.anchor_us = now_us
+        plan.anchor_us = wall_us
         plan.paused = False
-        plan.created_at_us = now_us
+        plan.created_at_us = wall_us
     else:
-        plan.anchor_us = previous.anchor_us if previous.every_ms == plan.every_ms else now_us
+        plan.anchor_us = previous.anchor_us if previous.every_ms == plan.every_ms else wall_us
         plan.paused = previous.paused
         plan.created_at_us = previous.created_at_us
 
     is_unchanged = previous is not None and has_same_times(plan, previous)
     if previous is not None and not (is_unchanged and _has_same_catch_up(plan, previous)):
-        record_interruption(plan, now_us)
+        record_interruption(plan, wall_us)
 
     # The calendar also validates the cron expression, the time zone and the days.
-    if Calendar(plan).after(now_us) is None and not is_unchanged:
+    if Calendar(plan).after(wall_us) is None and not is_unchanged:
         problem = "the schedule has no future occurrences"
         if plan.last_day:
             raise InvalidTask("last_day", f"{problem}; choose a later last_day")
@@ -113,14 +113,14 @@ def _has_same_catch_up(plan: pb.Schedule, other: pb.Schedule) -> bool:
     return plan.catch_up == other.catch_up and plan.catch_up_within_ms == other.catch_up_within_ms
 
 
-def record_interruption(plan: pb.Schedule, now_us: int) -> None:
+def record_interruption(plan: pb.Schedule, wall_us: int) -> None:
     """Note that the next run need not follow the last one, because the plan was edited or resumed.
 
     `Calendar.reinterpret` would otherwise take the gap for a change of the time zone rules. The time is
     stored as the anchor, which does not affect the runs of a cron expression.
     """
     if plan.cron:
-        plan.anchor_us = now_us
+        plan.anchor_us = wall_us
 
 
 def _check_durations(plan: pb.Schedule) -> None:
@@ -166,32 +166,35 @@ def _complete_policies(plan: pb.Schedule) -> None:
         )
 
 
-def must_keep_next_time(schedule: Schedule, plan: pb.Schedule, now_us: int) -> bool:
+def must_keep_next_time(schedule: Schedule, plan: pb.Schedule, wall_us: int) -> bool:
     """Return whether storing ``plan`` again must leave the next time of ``schedule`` as it is.
 
-    A time that is computed from ``now_us`` would lose overdue runs. After a change of the time zone rules, it
-    could also repeat the last run.
+    A time that is computed from ``wall_us`` would lose overdue runs. After a change of the time zone rules,
+    it could also repeat the last run.
     """
     if schedule.next_us is None or not has_same_times(plan, schedule.plan):
         return False
-    if schedule.is_due(now_us):
+    if schedule.is_due(wall_us):
         return True
 
     # The stored time is replaced only by that of the same run, or if the rules have not changed.
     calendar = Calendar(plan)
     run_us = calendar.reinterpret(schedule.next_us, schedule.last_us)
-    return run_us != schedule.next_us and run_us != calendar.after(now_us)
+    return run_us != schedule.next_us and run_us != calendar.after(wall_us)
 
 
 class DueOccurrences(NamedTuple):
-    """The runs of a schedule that are now due, and the time of the run that follows them."""
+    """The runs of a schedule that are now due, and the time of the run that follows them.
+
+    Times are wall-clock times.
+    """
 
     times: Sequence[int]
     next_us: int | None
 
 
 def find_due_occurrences(
-    schedule: Schedule, now_us: int, max_tasks: int = MAX_TASKS_PER_COMMAND
+    schedule: Schedule, wall_us: int, max_tasks: int = MAX_TASKS_PER_COMMAND
 ) -> DueOccurrences:
     """Return up to ``max_tasks`` due run times of a schedule, and the next run time after them.
 
@@ -204,19 +207,19 @@ def find_due_occurrences(
         return DueOccurrences((), None)
 
     calendar = Calendar(plan)
-    if due_us > now_us:
+    if due_us > wall_us:
         # If the last run is in the near future, the clock was set back a little, and no run is repeated.
         last_us = schedule.last_us or 0
-        if now_us < last_us <= now_us + SET_BACK_US:
+        if wall_us < last_us <= wall_us + SET_BACK_US:
             return DueOccurrences((), due_us)
 
         # After a larger change, the calendar may have a run before the stored one.
-        upcoming_us = calendar.after(now_us) or due_us
+        upcoming_us = calendar.after(wall_us) or due_us
         return DueOccurrences((), min(due_us, upcoming_us))
 
     # If the time zone rules have changed, the run is earlier or later than its stored time.
     run_us = calendar.reinterpret(due_us, schedule.last_us)
-    if run_us > now_us:
+    if run_us > wall_us:
         return DueOccurrences((), run_us)
 
     # Skip the runs that are too old. A run is not missed merely because the rules have moved it.
@@ -224,17 +227,17 @@ def find_due_occurrences(
     if plan.catch_up == "all":
         within_us = (plan.catch_up_within_ms or CATCH_UP_WITHIN_MS) * 1_000
         max_age_us = max(within_us, ON_TIME_US)
-    since_us = now_us - max_age_us
+    since_us = wall_us - max_age_us
     next_us = run_us if max(due_us, run_us) > since_us else calendar.after(since_us)
 
     times: list[int] = []
-    while next_us is not None and next_us <= now_us and len(times) < max_tasks:
+    while next_us is not None and next_us <= wall_us and len(times) < max_tasks:
         times.append(next_us)
         next_us = calendar.after(next_us)
 
     # If all runs are too old, the latest is executed anyway, unless the plan has an explicit maximum age.
     if not times and plan.catch_up in ("last", "all") and not plan.catch_up_within_ms:
-        times.append(calendar.last(run_us, now_us))
+        times.append(calendar.last(run_us, wall_us))
 
     return DueOccurrences(times, next_us)
 
@@ -245,7 +248,7 @@ class ScheduleCommands:
     def __init__(self, builder: CommandBuilder) -> None:
         self._builder = builder
 
-    def clock_us(self) -> int:
+    def wall_us(self) -> int:
         """Return the cluster's current wall-clock time, in microseconds."""
         return self._builder.stamp_us() + self._builder.offset_us()
 
@@ -254,7 +257,7 @@ class ScheduleCommands:
         namespace: str,
         name: str,
         plan: pb.Schedule | None,
-        now_us: int | None = None,
+        wall_us: int | None = None,
         *,
         keep_next: bool = False,
     ) -> bytes:
@@ -264,7 +267,7 @@ class ScheduleCommands:
             namespace: The namespace of the schedule.
             name: Its name.
             plan: The result of `validate_plan`, or None to delete the schedule.
-            now_us: The schedule continues with its first occurrence after this time (default: now).
+            wall_us: The schedule continues with its first occurrence after this time (default: now).
             keep_next: Keep the stored next time instead.
 
         Raises:
@@ -285,9 +288,9 @@ class ScheduleCommands:
 
         if not plan.paused:
             calendar = Calendar(plan)
-            if now_us is None:
-                now_us = self.clock_us()
-            command.next_us = calendar.after(now_us) or NO_RUN
+            if wall_us is None:
+                wall_us = self.wall_us()
+            command.next_us = calendar.after(wall_us) or NO_RUN
 
         command.plan = plan.SerializeToString()
         return self._encode(command)
@@ -329,8 +332,8 @@ class ScheduleCommands:
         while max_tasks > 1 and find_violation(quotas, max_tasks, max_tasks * size_bytes):
             max_tasks //= 2
 
-        now_us = self.clock_us()
-        times, next_us = find_due_occurrences(schedule, now_us, max_tasks)
+        wall_us = self.wall_us()
+        times, next_us = find_due_occurrences(schedule, wall_us, max_tasks)
         if times:
             if violation := find_violation(quotas, 1, size_bytes):
                 raise violation
@@ -342,9 +345,9 @@ class ScheduleCommands:
             next_us=next_us or NO_RUN,
             last_us=times[-1] if times else NO_RUN,
         )
-        if schedule.is_due(now_us):
+        if schedule.is_due(wall_us):
             # The runs before the first one that creates a task were missed.
-            before_us = times[0] if times else now_us + 1
+            before_us = times[0] if times else wall_us + 1
             calendar = Calendar(schedule.plan)
             first_us = calendar.reinterpret(occurrence.due_us, schedule.last_us)
             occurrence.missed = calendar.count(first_us, before_us)
@@ -365,7 +368,7 @@ class ScheduleCommands:
 
 
 def find_error(
-    schedule: Schedule, quotas: Sequence[Quota], now_us: int
+    schedule: Schedule, quotas: Sequence[Quota], wall_us: int
 ) -> InvalidTask | QuotaExceeded | None:
     """Return the reason why a schedule cannot create tasks, or None if it can.
 
@@ -376,7 +379,7 @@ def find_error(
     except InvalidTask as problem:
         return problem
 
-    if not schedule.is_due(now_us):
+    if not schedule.is_due(wall_us):
         return None
     return find_violation(quotas, 1, _task_size(schedule))
 

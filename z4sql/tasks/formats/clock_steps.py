@@ -35,7 +35,7 @@ class ClusterMoment(NamedTuple):
     """A point in time, as monotonic cluster time and as wall-clock time, both in microseconds."""
 
     monotonic_us: int
-    clock_us: int
+    wall_us: int
 
 
 class ClockSteps:

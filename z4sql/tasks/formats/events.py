@@ -73,6 +73,8 @@ class TaskEvent:
     ``at_us`` is the time of the event, in microseconds since the epoch (UTC). ``attempt`` is the number of
     attempts that had started by then. ``user`` and ``reason`` describe the request for a change.
     ``cause`` is the recorded `ErrorKind` of an outcome, the `ReasonKind` of another event, or empty.
+
+    Times are stored in monotonic cluster time, and a `Task` has them in wall-clock time.
     """
 
     kind: EventKind

@@ -133,16 +133,16 @@ def item_outcomes(command: pb.CreateTasks, result: bytes) -> bytes:
     return first_bytes[: len(command.records)]
 
 
-def repeat_item(stored: bytes, create: pb.CreateTasks, position: int, clock_us: int) -> bytes:
+def repeat_item(stored: bytes, create: pb.CreateTasks, position: int, wall_us: int) -> bytes:
     """Return the result entry for a task of a merged batch that was applied before.
 
     Args:
         stored: The original result of the batch, which had only this task.
         create: The command that repeats the batch.
         position: The position of the task in ``create``.
-        clock_us: The wall-clock time from which ``create`` measures delays.
+        wall_us: The wall-clock time from which ``create`` measures delays.
     """
-    outcome, sequence, original_clock_us = CREATED.unpack_from(stored)
+    outcome, sequence, original_wall_us = CREATED.unpack_from(stored)
     if outcome == CreateOutcome.MIXED:
         item = stored[CREATED.size :]
         item_outcome = item[0]
@@ -155,7 +155,7 @@ def repeat_item(stored: bytes, create: pb.CreateTasks, position: int, clock_us: 
     encoded_time = create.task_keys[position][-TIME_BYTES:]
     deliver_at_us, _ = decode_suffix(encoded_time + encoded_sequence)
     if not create.records[position][FLAGS_AT] & FLAG_BY_CLOCK:
-        deliver_at_us += original_clock_us - clock_us  # The same delay started at an earlier time.
+        deliver_at_us += original_wall_us - wall_us  # The same delay started at an earlier time.
 
     return bytes((ItemOutcome.KNOWN,)) + time_bytes(deliver_at_us) + encoded_sequence
 

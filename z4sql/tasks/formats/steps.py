@@ -21,7 +21,10 @@ _LENGTHS: Final = struct.Struct(_HEADER.format[:3])
 
 
 class Step(NamedTuple):
-    """A finished step of a task, or a sleep that has started. Only a sleep has `wake_at_us`."""
+    """A finished step of a task, or a sleep that has started. Only a sleep has `wake_at_us`.
+
+    Times are wall-clock times.
+    """
 
     name: str
     value: str

@@ -70,7 +70,7 @@ class BatchProgress:
     def result(self) -> BatchResult:
         return BatchResult(*self.finished.values())
 
-    def add_member(self, now_us: int) -> None:
+    def add_member(self, monotonic_us: int) -> None:
         """Update the counters for a task that was just added to the batch.
 
         Batch names can be reused. If the previous batch has finished and its result was delivered, the counts
@@ -78,14 +78,14 @@ class BatchProgress:
         """
         if not self.changed_at_us or (self.is_reported and not self.unfinished):
             self.finished = dict.fromkeys(self.finished, 0)
-            self.started_at_us = now_us
+            self.started_at_us = monotonic_us
 
         self.unfinished += 1
         self.stored += 1
-        self.changed_at_us = now_us
+        self.changed_at_us = monotonic_us
         self.is_reported = False
 
-    def update_member(self, record: Record, now_us: int) -> None:
+    def update_member(self, record: Record, monotonic_us: int) -> None:
         """Update the batch's counters for a task that has just finished or has been redriven."""
         if record.state in FINISHED:
             self.unfinished -= 1
@@ -95,9 +95,9 @@ class BatchProgress:
             # A member that finished during an earlier use of the name is not in the counts.
             if record.was_at_us >= self.started_at_us and self.finished[record.was_state]:
                 self.finished[record.was_state] -= 1
-        self.changed_at_us = now_us
+        self.changed_at_us = monotonic_us
 
-    def remove_member(self, record: Record, now_us: int, *, is_replaced: bool) -> None:
+    def remove_member(self, record: Record, monotonic_us: int, *, is_replaced: bool) -> None:
         """Update the batch's counters for a task that is being deleted.
 
         An unfinished task is counted as canceled, unless another task replaces it.
@@ -109,15 +109,17 @@ class BatchProgress:
         self.unfinished -= 1
         if not is_replaced:
             self.finished[State.CANCELED] += 1
-        self.changed_at_us = now_us
+        self.changed_at_us = monotonic_us
 
-    def is_obsolete(self, now_us: int) -> bool:
+    def is_obsolete(self, monotonic_us: int) -> bool:
         """Return True if the counters can be deleted, provided that no task waits for the batch.
 
         All tasks of the batch must be deleted. In addition, the batch's result must have been delivered, or
         `UNREPORTED_BATCH_US` must have passed since its last change.
         """
-        return not self.stored and (self.is_reported or now_us - self.changed_at_us >= UNREPORTED_BATCH_US)
+        return not self.stored and (
+            self.is_reported or monotonic_us - self.changed_at_us >= UNREPORTED_BATCH_US
+        )
 
 
 def batch_lane(batch: bytes, scope: bytes) -> bytes:

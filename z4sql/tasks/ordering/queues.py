@@ -46,7 +46,11 @@ Item = tuple[bytes, bytes]
 
 
 class Head(NamedTuple):
-    """The first waiting task in a queue, together with its entry in the due-time index."""
+    """The first waiting task in a queue, together with its entry in the due-time index.
+
+    ``at_us`` is a wall-clock time if ``by_clock`` is set, and ``index_time_us`` is one if ``index_kind`` is
+    `AT_TIME`. Otherwise, they are in monotonic cluster time.
+    """
 
     suffix: bytes
     level: int
@@ -242,5 +246,5 @@ def split_index_entry(key: bytes) -> tuple[bytes, int]:
 def is_waiting_task_due(value: bytes, now: ClusterMoment) -> bool:
     """Return True if the queue entry of a waiting task shows that the task is due."""
     _, by_clock, at_us, _ = WAITING_VALUE.unpack(value)
-    now_us = now.clock_us if by_clock else now.monotonic_us
-    return bool(at_us <= now_us)
+    on_task_clock_us = now.wall_us if by_clock else now.monotonic_us
+    return bool(at_us <= on_task_clock_us)

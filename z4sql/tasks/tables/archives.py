@@ -235,12 +235,12 @@ def _decode(value: bytes) -> pb.Archive:
     return archive
 
 
-def check_archive(archive: pb.Archive, now_us: int) -> None:
+def check_archive(archive: pb.Archive, monotonic_us: int) -> None:
     """Validate the archive state that an archiver submits.
 
     Args:
         archive: The submitted state.
-        now_us: The current monotonic cluster time.
+        monotonic_us: The current monotonic cluster time.
 
     Raises:
         InvalidTask: If a string is too long, or if the position is malformed or in the future.
@@ -254,7 +254,7 @@ def check_archive(archive: pb.Archive, now_us: int) -> None:
     after = archive.after
     if after and (len(after) not in (TIME_BYTES, TAIL_BYTES) or position_us(after) < 0):
         raise InvalidTask("after", "must be empty or a position returned by ReadFinished or GetArchive")
-    if position_us(after) > now_us:
+    if position_us(after) > monotonic_us:
         raise InvalidTask(
             "after",
             "must not be in the future, because tasks that finish before then would never be archived",

@@ -157,7 +157,7 @@ class LeaseBatchTable:
             self._put_mask(lease_batch)
         self._batch.put(LEASE_BATCH + lease_batch.key, message.SerializeToString())
 
-    def end(self, leases: Mapping[int, bytes], now_us: int) -> None:
+    def end(self, leases: Mapping[int, bytes], monotonic_us: int) -> None:
         """Record that leases have ended. ``leases`` maps the token of each to the key of its task."""
         tokens_by_lease_batch: dict[LeaseBatch | None, list[int]] = defaultdict(list)
         for token in leases:
@@ -169,7 +169,7 @@ class LeaseBatchTable:
                 for token in tokens:
                     ns_prefix, suffix = split_task_key(leases[token])
                     message = pb.Grant(first_token=token, ns_prefix=ns_prefix, suffixes=suffix)
-                    self._retain(LeaseBatch(message), now_us)
+                    self._retain(LeaseBatch(message), monotonic_us)
             elif len(tokens) < lease_batch.open_mask.bit_count():
                 # Other leases of the lease batch remain open.
                 lease_batch.open_mask -= sum([1 << (token - lease_batch.first_token) for token in tokens])
@@ -179,7 +179,7 @@ class LeaseBatchTable:
                 self._batch.delete(LEASE_BATCH + lease_batch.key)
                 if lease_batch.open_mask != lease_batch.full_mask:
                     self._batch.delete(LEASE_BATCH + lease_batch.key + _MASK)
-                self._retain(lease_batch, now_us)
+                self._retain(lease_batch, monotonic_us)
 
     def find_task_key(self, token: int) -> bytes | None:
         """Return the key of the task for which ``token`` was reserved, or None if that is not known anymore.
@@ -211,7 +211,7 @@ class LeaseBatchTable:
         size_bytes = mask.bit_length() // 8 + 1
         self._batch.put(LEASE_BATCH + lease_batch.key + _MASK, mask.to_bytes(size_bytes, "little"))
 
-    def _retain(self, lease_batch: LeaseBatch, now_us: int) -> None:
+    def _retain(self, lease_batch: LeaseBatch, monotonic_us: int) -> None:
         """Store a lease batch whose leases have all ended, until the window of request IDs is over."""
         data = lease_batch.message.SerializeToString()
-        self._requests.remember(self._batch, ENDED_LEASE_BATCH + lease_batch.key, now_us, b"", data)
+        self._requests.remember(self._batch, ENDED_LEASE_BATCH + lease_batch.key, monotonic_us, b"", data)

@@ -85,9 +85,9 @@ class NamespaceSettings:
         """True if any concurrency or rate limit is set."""
         return _read_limits(self).count(None) < len(_NO_LIMIT)
 
-    def is_paused(self, now_us: int) -> bool:
-        """Return True if delivery is paused at the wall-clock time ``now_us``."""
-        return self.paused and (self.paused_until_us is None or now_us < self.paused_until_us)
+    def is_paused(self, wall_us: int) -> bool:
+        """Return True if delivery is paused at the wall-clock time ``wall_us``."""
+        return self.paused and (self.paused_until_us is None or wall_us < self.paused_until_us)
 
 
 _NO_LIMIT: Final = {setting.name: setting.unset for setting in SETTINGS if setting.is_limit}
@@ -146,12 +146,12 @@ def check_change(change: SettingsChange) -> None:
 
 
 def merge_settings(
-    settings: NamespaceSettings, change: Mapping[str, object], now_us: int
+    settings: NamespaceSettings, change: Mapping[str, object], wall_us: int
 ) -> NamespaceSettings:
     """Return a copy of a namespace's ``settings`` with the values in ``change`` applied.
 
     If ``change`` pauses delivery but specifies no end time for the pause, the end time in ``settings`` is
-    kept if it is later than ``now_us``, the current wall-clock time. Otherwise, the pause is indefinite.
+    kept if it is later than ``wall_us``, the current wall-clock time. Otherwise, the pause is indefinite.
 
     Raises:
         InvalidTask: If the minimum backoff would exceed the maximum backoff.
@@ -168,7 +168,7 @@ def merge_settings(
     until_us = settings.paused_until_us
     if change.get("paused") is False:
         change["paused_until_us"] = None
-    elif change.get("paused") and until_us is not None and until_us <= now_us:
+    elif change.get("paused") and until_us is not None and until_us <= wall_us:
         change.setdefault("paused_until_us", None)
 
     for name, unset in _NO_LIMIT.items():
@@ -380,7 +380,7 @@ class NamespaceTable:
         # Merging can fail, so compute all new settings before the first write.
         before = {one: self.get_settings(one) or self._new(one, now.monotonic_us) for one in names}
         changed = {
-            one: _restrict(one, merge_settings(settings, change, now.clock_us))
+            one: _restrict(one, merge_settings(settings, change, now.wall_us))
             for one, settings in before.items()
         }
 

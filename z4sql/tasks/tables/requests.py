@@ -96,38 +96,40 @@ class RequestTable:
         self._expired_to = EXPIRY
         self._oldest_us = self._next_expiry()
 
-    def find(self, key: bytes, clock_us: int) -> KnownRequest | None:
-        """Return the request stored under ``key``, or None if it is unknown or expired at ``clock_us``."""
+    def find(self, key: bytes, monotonic_us: int) -> KnownRequest | None:
+        """Return the request stored under ``key``, or None if it is unknown or has expired."""
         value = self.read(key)
         if value is None:
             return None
 
         stamp_us, fingerprint_bytes = _VALUE.unpack_from(value)
-        if stamp_us + WINDOW_US <= clock_us:
+        if stamp_us + WINDOW_US <= monotonic_us:
             return None
 
         result_at = _VALUE.size + fingerprint_bytes
         return KnownRequest(value[_VALUE.size : result_at], value[result_at:])
 
-    def remember(self, batch: Batch, key: bytes, clock_us: int, fingerprint: bytes, result: bytes) -> None:
+    def remember(
+        self, batch: Batch, key: bytes, monotonic_us: int, fingerprint: bytes, result: bytes
+    ) -> None:
         """Store a request's content hash and result, so that retries within `WINDOW_US` are recognized.
 
-        ``clock_us`` is the current time.
+        ``monotonic_us`` is the current time.
         """
-        self.put(batch, key, _VALUE.pack(clock_us, len(fingerprint)) + fingerprint + result)
-        self.schedule_expiry(batch, key, clock_us)
+        self.put(batch, key, _VALUE.pack(monotonic_us, len(fingerprint)) + fingerprint + result)
+        self.schedule_expiry(batch, key, monotonic_us)
 
-    def find_command(self, command: pb.Command, clock_us: int) -> KnownRequest | None:
+    def find_command(self, command: pb.Command, monotonic_us: int) -> KnownRequest | None:
         """Return the earlier command with the same request ID and namespaces, or None."""
         if not command.request_id:
             return None
-        return self.find(command_key(command.request_id, command.request_scope), clock_us)
+        return self.find(command_key(command.request_id, command.request_scope), monotonic_us)
 
-    def remember_command(self, batch: Batch, command: pb.Command, clock_us: int, result: bytes) -> None:
+    def remember_command(self, batch: Batch, command: pb.Command, monotonic_us: int, result: bytes) -> None:
         """Store the result of a command, if it has a request ID."""
         if command.request_id:
             key = command_key(command.request_id, command.request_scope)
-            self.remember(batch, key, clock_us, command.fingerprint, result)
+            self.remember(batch, key, monotonic_us, command.fingerprint, result)
 
     def read(self, key: bytes) -> bytes | None:
         """Return the raw value of a key, even if it has expired, or None if there is none."""
@@ -188,19 +190,19 @@ class RequestTable:
         if value is not None:
             batch.delete(_expiry_key(key, value))
 
-    def due(self, clock_us: int) -> bool:
-        """Return True if any stored request ID may have expired by ``clock_us``, so `expire` should run."""
+    def due(self, monotonic_us: int) -> bool:
+        """Return True if any stored request ID may have expired, so that `expire` should run."""
         oldest_us = self._oldest_us
-        return oldest_us is not None and oldest_us <= clock_us - clock_us % EXPIRY_STEP_US - WINDOW_US
+        return oldest_us is not None and oldest_us <= monotonic_us - monotonic_us % EXPIRY_STEP_US - WINDOW_US
 
-    def expire(self, batch: Batch, clock_us: int, max_count: int) -> bool:
-        """Delete up to ``max_count`` request IDs that have expired by ``clock_us``. Return True if any had.
+    def expire(self, batch: Batch, monotonic_us: int, max_count: int) -> bool:
+        """Delete up to ``max_count`` request IDs that have expired. Return True if any had.
 
         Each call resumes where the previous call stopped, so it does not revisit deletions that are still
         unwritten.
         """
         # Rounding the time down makes IDs expire in groups. See `EXPIRY_STEP_US`.
-        end_us = clock_us - clock_us % EXPIRY_STEP_US - WINDOW_US
+        end_us = monotonic_us - monotonic_us % EXPIRY_STEP_US - WINDOW_US
         end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"
         expired = list(islice(self._store.keys(self._expired_to, end), max_count))
 

@@ -57,7 +57,10 @@ NO_RUN: Final = 0
 
 @dataclass(slots=True, frozen=True)
 class Schedule:
-    """A stored schedule, consisting of its definition (``plan``) and its progress."""
+    """A stored schedule, consisting of its definition (``plan``) and its progress.
+
+    Times are wall-clock times.
+    """
 
     namespace: str
     name: str
@@ -80,12 +83,12 @@ class Schedule:
     def key(self) -> bytes:
         return schedule_key(self.namespace, self.name)
 
-    def is_due(self, now_us: int) -> bool:
-        return self.next_us is not None and self.next_us <= now_us
+    def is_due(self, wall_us: int) -> bool:
+        return self.next_us is not None and self.next_us <= wall_us
 
-    def lateness_us(self, now_us: int) -> int:
+    def lateness_us(self, wall_us: int) -> int:
         """Return how long the schedule's next run is overdue, in microseconds, or 0 if it is not due."""
-        return 0 if self.next_us is None else max(now_us - self.next_us, 0)
+        return 0 if self.next_us is None else max(wall_us - self.next_us, 0)
 
 
 def schedules_in(store: Store, ns_prefix: bytes = b"", after: bytes = b"") -> Iterator[Schedule]:

@@ -93,7 +93,7 @@ class UniqueKeys:
         self._batch = batch
         self._find = find
 
-    def holder(self, ns_prefix: bytes, name: bytes, now_us: int) -> KeyHolder | None:
+    def holder(self, ns_prefix: bytes, name: bytes, monotonic_us: int) -> KeyHolder | None:
         """Return the task that holds the unique key ``name``, or None if the key is free."""
         value = self._requests.read(UNIQUE + ns_prefix + name)
         if value is None:
@@ -110,7 +110,7 @@ class UniqueKeys:
             return None
 
         # A task that is done, dead or deleted holds it until the reservation ends.
-        return holder if stamp_us + WINDOW_US > now_us else None
+        return holder if stamp_us + WINDOW_US > monotonic_us else None
 
     def find_latest(self, ns_prefix: bytes, name: bytes) -> bytes | None:
         """Find the task that most recently acquired the unique key ``name``.
@@ -155,7 +155,7 @@ class UniqueKeys:
             until_us = stamp_us + WINDOW_US
         self.take(ns_prefix, name, suffix, until_us)
 
-    def deleted(self, id_key: bytes, name: bytes, now_us: int, *, keeps_period: bool) -> None:
+    def deleted(self, id_key: bytes, name: bytes, monotonic_us: int, *, keeps_period: bool) -> None:
         """Release the unique key of a deleted task, if that task still holds it.
 
         If ``keeps_period`` is set, the key stays reserved until the task's unique_for period is over.
@@ -170,7 +170,7 @@ class UniqueKeys:
         if holder_suffix != suffix:
             return
 
-        if keeps_period and stamp_us + WINDOW_US > now_us:
+        if keeps_period and stamp_us + WINDOW_US > monotonic_us:
             self._requests.schedule_expiry(self._batch, key, stamp_us)
         else:
             self._requests.put(self._batch, key, None)

@@ -163,7 +163,7 @@ def create_shard(tables: Tables, command: pb.CreateShard) -> None:
 def set_clock(tables: Tables, command: pb.SetClock) -> None:
     """Set the offset of wall-clock time from monotonic cluster time."""
     # Advance by one microsecond, so that earlier commands are displayed with the old offset.
-    now_us = tables.now.monotonic_us + 1
-    tables.clock = tables.clock.with_step(now_us, command.offset_us)
-    tables.set_time(now_us)
+    monotonic_us = tables.now.monotonic_us + 1
+    tables.clock = tables.clock.with_step(monotonic_us, command.offset_us)
+    tables.set_time(monotonic_us)
     tables.batch.put(CLOCK_KEY, tables.clock.encode())

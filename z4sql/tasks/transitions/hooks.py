@@ -34,7 +34,7 @@ def create_hook_task(tables: Tables, task_key: bytes, dead: Record) -> None:
     namespace = decode_namespace(task_key)
     extend_to_hook(tables, namespace.encode())
 
-    now_us, clock_us = tables.now
+    monotonic_us, wall_us = tables.now
     metadata = build_hook_metadata(
         namespace,
         format_key_id(get_id_key(task_key, dead)),
@@ -44,15 +44,15 @@ def create_hook_task(tables: Tables, task_key: bytes, dead: Record) -> None:
     )
     payload = tables.tasks.read_payload(task_key, dead)
     data = new_record(
-        created_at_us=now_us,
-        due_us=now_us,
+        created_at_us=monotonic_us,
+        due_us=monotonic_us,
         metadata_text=metadata_json(metadata),
         payload=payload,
         request_id=b"",
     )
 
     ns_prefix = namespace_prefix((namespace + HOOK_SUFFIX).encode())
-    key = ns_prefix + encode_suffix(clock_us, tables.sequences.take(1))
+    key = ns_prefix + encode_suffix(wall_us, tables.sequences.take(1))
     payloads = {}
     if dead.has_external_payload:
         payloads[key] = payload
@@ -68,4 +68,4 @@ def create_hook_task(tables: Tables, task_key: bytes, dead: Record) -> None:
         digests=[PENDING_DIGESTS],
         payloads=payloads,
     )
-    count_new_tasks(tables, {ns_prefix: 1}, now_us)
+    count_new_tasks(tables, {ns_prefix: 1}, monotonic_us)

@@ -67,7 +67,7 @@ def _lease_tasks(tables: Tables, command: pb.Lease, task_keys: list[bytes], firs
     """
     owner = truncate_utf8(command.owner, MAX_LEASE_OWNER_BYTES)
     until_us = command.lease_until_us
-    stamp_us, clock_us = tables.now
+    stamp_us, wall_us = tables.now
     limited_namespaces = tables.lanes.limited
 
     # The leased records are collected and stored together, without being decoded.
@@ -91,7 +91,7 @@ def _lease_tasks(tables: Tables, command: pb.Lease, task_keys: list[bytes], firs
         # This only computes the new record. The limits below may still reject the lease.
         token = first_token + position
         leased_data = apply_lease(
-            data, due_us, token, owner=owner, until_us=until_us, stamp_us=stamp_us, clock_us=clock_us
+            data, due_us, token, owner=owner, until_us=until_us, stamp_us=stamp_us, wall_us=wall_us
         )
         if leased_data is None:
             if not scheduling_key:
@@ -146,8 +146,8 @@ def _release_if_due(tables: Tables, task_key: bytes, due_us: int) -> bytes:
         return data
 
     # A trial lease, whose record is discarded, shows whether the task is due and has not expired.
-    stamp_us, clock_us = tables.now
-    trial = apply_lease(data, due_us, 0, owner=b"", until_us=0, stamp_us=stamp_us, clock_us=clock_us)
+    stamp_us, wall_us = tables.now
+    trial = apply_lease(data, due_us, 0, owner=b"", until_us=0, stamp_us=stamp_us, wall_us=wall_us)
     if trial is None:
         return data
     return tables.tasks.release_callback(task_key, data)

@@ -93,9 +93,9 @@ def _supersede_retry(tables: Tables, create: pb.CreateTasks) -> str:
         return ""
 
     record = Record(holder.record)
-    now_us = tables.now.clock_us if record.flags & FLAG_BY_CLOCK else tables.now.monotonic_us
+    on_task_clock_us = tables.now.wall_us if record.flags & FLAG_BY_CLOCK else tables.now.monotonic_us
     was_attempted = record.last_attempt_at_us != NONE
-    is_due = record.next_attempt_at_us <= now_us
+    is_due = record.next_attempt_at_us <= on_task_clock_us
     if not was_attempted or is_due:
         return ""
     # A sleeping task has not failed, and canceling it would drop its remaining steps.
@@ -116,11 +116,11 @@ def _list_outcomes(
     Each entry records that a run was created, skipped, missed or superseded. The oldest entry is first.
     """
     outcome = pb.ScheduleHistory.Outcome
-    clock_us = tables.now.clock_us
+    wall_us = tables.now.wall_us
     if superseded_id:
-        yield outcome(kind="superseded", at_us=clock_us, count=1, task_id=superseded_id)
+        yield outcome(kind="superseded", at_us=wall_us, count=1, task_id=superseded_id)
     if create.occurrence.missed:
-        yield outcome(kind="missed", at_us=clock_us, count=create.occurrence.missed)
+        yield outcome(kind="missed", at_us=wall_us, count=create.occurrence.missed)
 
     # A result without items means that all tasks were created.
     _, first_sequence, _ = CREATED.unpack_from(result)
@@ -146,4 +146,4 @@ def _list_outcomes(
             kind = "waiting"
         else:
             kind = "running"
-        yield outcome(kind=kind, at_us=clock_us, count=1, task_id=format_key_id(holder.id_key))
+        yield outcome(kind=kind, at_us=wall_us, count=1, task_id=format_key_id(holder.id_key))

@@ -242,7 +242,7 @@ async def test_clients_of_one_follower_have_separate_turns(tmp_path: Path) -> No
         print,
         print,
         on_stream=lambda _: print,
-        clock_us=int,
+        wall_us=int,
         rejections=build_rejection_log(),
     )
 
@@ -310,7 +310,7 @@ async def test_tenant_cannot_fill_a_buffer(
     leader = Leader(tmp_path)
     creator = build_follower([]) if module is forwarder else leader.creator
     service = TaskCreates(
-        creator, print, print, on_stream=lambda _: print, clock_us=int, rejections=build_rejection_log()
+        creator, print, print, on_stream=lambda _: print, wall_us=int, rejections=build_rejection_log()
     )
 
     def is_accepted(client: str) -> bool:

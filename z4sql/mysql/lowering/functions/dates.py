@@ -132,7 +132,7 @@ def _register_clock(names: str, error_name: str, *, is_utc: bool, to_type: Calla
     @function(names, result_type)
     def handler(lowering: Lowering, _arguments: Arguments) -> Node:
         type_ = lowering.result_type
-        now_us = lowering.context.now_us if is_utc else lowering.now_local_us
+        now_us = lowering.context.wall_us if is_utc else lowering.now_local_us
         precision_us = 10 ** (MAX_FSP - type_.scale)
         now_us -= now_us % precision_us
 
@@ -605,7 +605,7 @@ def _unix_timestamp_type(types: Types, arguments: Arguments) -> SqlType:
 def _unix_timestamp(lowering: Lowering, arguments: Arguments) -> Node | Typed:
     """Translate ``UNIX_TIMESTAMP([moment])``, whose argument is a local time in the session's time zone."""
     if not arguments:
-        return constant(lowering.context.now_us // 1_000_000)
+        return constant(lowering.context.wall_us // 1_000_000)
 
     node = strip_parentheses(arguments[0])
     argument = lowering.expression(node)

@@ -32,7 +32,7 @@ MAX_WAIT_S: Final = 1.0
 
 @dataclass(slots=True)
 class _Backlog:
-    """The cached number of due tasks in a namespace."""
+    """The cached number of due tasks in a namespace. Times are in monotonic cluster time."""
 
     due_tasks: int = 0
     """The number of due tasks that the last complete scan found.
@@ -46,16 +46,16 @@ class _Backlog:
     """The time at which the last count started, when the log had been applied up to `applied_index`."""
 
     def is_current(
-        self, reader: DueReader, namespace: str, *, applied_index: int, now_us: int, scheduled: int
+        self, reader: DueReader, namespace: str, *, applied_index: int, monotonic_us: int, scheduled: int
     ) -> bool:
         """Return True if a new count cannot find more or fewer of the ``scheduled`` tasks to be due."""
-        if applied_index != self.applied_index or now_us < self.counted_us:
+        if applied_index != self.applied_index or monotonic_us < self.counted_us:
             return False
 
         # Nothing was written, so the count changes only if another task becomes due.
         if self.due_tasks >= scheduled:
             return True
-        return not reader.may_become_due(namespace.encode(), self.counted_us, now_us)
+        return not reader.may_become_due(namespace.encode(), self.counted_us, monotonic_us)
 
 
 class DueCounter:
@@ -70,7 +70,7 @@ class DueCounter:
         self._state = state
         self._backlogs: dict[str, _Backlog] = {}
 
-    def estimate(self, namespace: str, now_us: int, after: bytes | None = None) -> int:
+    def estimate(self, namespace: str, monotonic_us: int, after: bytes | None = None) -> int:
         """Return an estimate of the number of due tasks in a namespace, without waiting for a long scan.
 
         A small backlog is counted exactly. For a large backlog, the cached count is returned, and a
@@ -78,7 +78,7 @@ class DueCounter:
 
         Args:
             namespace: The namespace.
-            now_us: The current time.
+            monotonic_us: The current time.
             after: The position in the due-time index at which to start counting, or None to start at the
                 beginning. Pass a position to skip the tasks that were already delivered.
         """
@@ -94,10 +94,12 @@ class DueCounter:
 
         reader = self._reader or DueReader(store)
         index = self._state.applied_index()
-        if not backlog.is_current(reader, namespace, applied_index=index, now_us=now_us, scheduled=scheduled):
+        if not backlog.is_current(
+            reader, namespace, applied_index=index, monotonic_us=monotonic_us, scheduled=scheduled
+        ):
             backlog.applied_index = index
-            backlog.counted_us = now_us
-            steps = reader.count_due_in_steps(namespace.encode(), after, now_us)
+            backlog.counted_us = monotonic_us
+            steps = reader.count_due_in_steps(namespace.encode(), after, monotonic_us)
             self._start_scan(store, namespace, backlog, steps)
         return min(backlog.due_tasks, scheduled)
 
@@ -116,18 +118,18 @@ class DueCounter:
         else:
             self._backlogs[namespace] = backlog
 
-    async def count(self, namespace: str, now_us: int, deadline_s: float) -> int:
+    async def count(self, namespace: str, monotonic_us: int, deadline_s: float) -> int:
         """Return the number of due tasks in a namespace, waiting for a background scan if one is running.
 
         If the scan has not finished when `time.monotonic` reaches ``deadline_s``, return an estimate.
         """
-        estimate = self.estimate(namespace, now_us)
+        estimate = self.estimate(namespace, monotonic_us)
         backlog = self._backlogs.get(namespace)
         if backlog is None or backlog.scan is None:
             return estimate
 
         await asyncio.wait([backlog.scan], timeout=max(deadline_s - time.monotonic(), 0))
-        return self.estimate(namespace, now_us)
+        return self.estimate(namespace, monotonic_us)
 
     async def _finish_scan(self, store: Store, backlog: _Backlog, steps: Iterator[int], total: int) -> None:
         worked_s = 0.0

@@ -92,29 +92,29 @@ class MetricsPass:
         The age is reported as 0 while the namespace is paused.
         """
         context = self._context
-        now_us = context.builder.stamp_us()
+        monotonic_us = context.builder.stamp_us()
         ns_prefix = namespace_prefix(name.encode())
 
         # The low watermarks of the levels above 0 advance even during a pause.
         first_due_times_us: list[int] = []
         if context.due.has_levels(ns_prefix, LEVELS):
             for level in range(1, LEVELS):
-                due_us = context.due.advance_low_watermark(level_prefix(ns_prefix, level), now_us)
+                due_us = context.due.advance_low_watermark(level_prefix(ns_prefix, level), monotonic_us)
                 if due_us is not None:
                     first_due_times_us.append(due_us)
 
         age_us = 0
-        if not settings.is_paused(context.clock_us(now_us)):
+        if not settings.is_paused(context.to_wall_us(monotonic_us)):
             first = context.due.due(
-                name.encode(), after=self._retention.get_scan_start(name), until_us=now_us, limit=1
+                name.encode(), after=self._retention.get_scan_start(name), until_us=monotonic_us, limit=1
             )
             first_due_times_us += [due.due_us for due in first]
-            age_us = now_us - min(first_due_times_us, default=now_us)
+            age_us = monotonic_us - min(first_due_times_us, default=monotonic_us)
         self.overdue_us[name] = age_us
 
         counts = {STATE_NAMES[state]: tasks for state, tasks in context.reader.counts(name).items()}
         if counts["leased"]:
             self._pacer.on_leased_task_found()
 
-        due_tasks = self._due_counter.estimate(name, now_us, self._retention.get_scan_start(name))
+        due_tasks = self._due_counter.estimate(name, monotonic_us, self._retention.get_scan_start(name))
         context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)

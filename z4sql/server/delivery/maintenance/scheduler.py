@@ -54,6 +54,8 @@ class _DueSchedule:
 
     Entries are handled in ascending order of ``attempts``, then ``rank``, then ``due_us``.
 
+    Times are wall-clock times.
+
     Attributes:
         attempts: The number of times that the scheduler has handled the schedule since it became due, plus 1
             if the schedule was late when it was queued.
@@ -136,7 +138,7 @@ class Scheduler:
     def _run_once(self) -> float:
         """Propose tasks for the schedules that are due. Return the seconds to wait before the next call."""
         context = self._context
-        now_us = context.clock_us(context.builder.stamp_us())
+        wall_us = context.to_wall_us(context.builder.stamp_us())
 
         # After a change of the clock, the index is read again from its start.
         steps = context.state.clock()
@@ -145,30 +147,30 @@ class Scheduler:
             self._cursor = None
             self._reads_whole_index = steps.set_back_us > SET_BACK_US
 
-        wait_s = self._read_index(now_us)
+        wait_s = self._read_index(wall_us)
         if context.draining or not context.disks.has_disk_space:
             return wait_s
-        return min(wait_s, self._propose_queued(now_us))
+        return min(wait_s, self._propose_queued(wall_us))
 
-    def _read_index(self, now_us: int) -> float:
+    def _read_index(self, wall_us: int) -> float:
         """Find the schedules that have become due, and add them to the scheduler's queue.
 
         Return the number of seconds to wait before calling this method again.
         """
         deadline_s = time.perf_counter() + _SLICE_S
         if self._cursor is None:
-            self._start_scan(now_us)
+            self._start_scan(wall_us)
 
         wait_s = _POLL_S
         start = self._cursor or (self._low_watermark_us, b"")
         for at_us, key in scan_occurrences(self._context.store, start):
-            if at_us > now_us and not self._reads_whole_index:
-                wait_s = min((at_us - now_us) / 1e6, _POLL_S)
+            if at_us > wall_us and not self._reads_whole_index:
+                wait_s = min((at_us - wall_us) / 1e6, _POLL_S)
                 break
 
             self._cursor = (at_us, key)
             if key not in self._due_keys:
-                self._add_due(key, at_us, now_us)
+                self._add_due(key, at_us, wall_us)
             if time.perf_counter() > deadline_s:
                 return 0
 
@@ -178,17 +180,17 @@ class Scheduler:
             self._reads_whole_index = False
         return wait_s
 
-    def _start_scan(self, now_us: int) -> None:
+    def _start_scan(self, wall_us: int) -> None:
         """Advance the low watermark to the earliest run in the index, and report how late that run is."""
         runs = scan_occurrences(self._context.store, (self._low_watermark_us, b""))
         latest_possible_us = BIAS - 1
         self._low_watermark_us, _ = next(runs, (latest_possible_us, b""))
 
-        late_us = max(now_us - self._low_watermark_us, 0)
+        late_us = max(wall_us - self._low_watermark_us, 0)
         self._context.observer.record_schedule_lateness(late_us / 1e6)
         self._rewind_at_s = self._loop.time() + _POLL_S
 
-    def _propose_queued(self, now_us: int) -> float:
+    def _propose_queued(self, wall_us: int) -> float:
         """Propose the Raft commands that create the tasks of the queued schedules.
 
         Return the number of seconds to wait before calling this method again.
@@ -197,7 +199,7 @@ class Scheduler:
         while self._queue and self._in_flight_bytes < _MAX_IN_FLIGHT_BYTES:
             due = heapq.heappop(self._queue)
             try:
-                self._propose(due, now_us)
+                self._propose(due, wall_us)
             except Exception as error:
                 is_log_busy = isinstance(error, NotAccepted) and not isinstance(error, PayloadTooLarge)
                 if is_log_busy:
@@ -209,11 +211,11 @@ class Scheduler:
                 return 0
         return _POLL_S
 
-    def _propose(self, due: _DueSchedule, now_us: int) -> None:
+    def _propose(self, due: _DueSchedule, wall_us: int) -> None:
         """Propose the creation of a schedule's due tasks, or stop tracking the schedule if nothing is due."""
         context = self._context
         schedule = load_schedule(context.store, due.key)
-        if schedule is None or not self._needs_command(schedule, now_us):
+        if schedule is None or not self._needs_command(schedule, wall_us):
             self._remove_due(due)
             return
 
@@ -235,7 +237,7 @@ class Scheduler:
                 for cause, count in newly_skipped.items():
                     context.observer.record_skipped(due.namespace, cause, count)
 
-            is_due = advanced is not None and advanced.is_due(self._commands.clock_us())
+            is_due = advanced is not None and advanced.is_due(self._commands.wall_us())
             has_clock_changed = context.state.clock() is not steps
             if is_due or has_clock_changed:
                 due.attempts += 1
@@ -247,19 +249,19 @@ class Scheduler:
         self._new_tasks.propose(command, context.guard(on_applied))
         self._in_flight_bytes += size_bytes
 
-        late_us = schedule.lateness_us(now_us)
+        late_us = schedule.lateness_us(wall_us)
         if late_us >= ON_TIME_US and not due.logged:
             due.logged = "late"
             _log.warning(
                 "schedule_late", namespace=due.namespace, schedule=schedule.name, late_s=late_us / 1e6
             )
 
-    def _needs_command(self, schedule: Schedule, now_us: int) -> bool:
+    def _needs_command(self, schedule: Schedule, wall_us: int) -> bool:
         """Return True if ``schedule`` is due, or if a clock change has made its next run time incorrect."""
-        if schedule.is_due(now_us):
+        if schedule.is_due(wall_us):
             return True
         was_clock_wrong = self._context.state.clock().set_back_us > SET_BACK_US
-        return was_clock_wrong and find_due_occurrences(schedule, now_us).next_us != schedule.next_us
+        return was_clock_wrong and find_due_occurrences(schedule, wall_us).next_us != schedule.next_us
 
     def _retry_later(self, due: _DueSchedule, error: Exception) -> None:
         kind = type(error).__name__
@@ -271,11 +273,11 @@ class Scheduler:
         due.attempts += 1
         self._loop.call_later(_RETRY_S, self._enqueue, due)
 
-    def _add_due(self, key: bytes, due_us: int, now_us: int) -> None:
+    def _add_due(self, key: bytes, due_us: int, wall_us: int) -> None:
         """Queue a schedule, and track it until `_remove_due`, even while its command is in flight."""
         namespace, _ = schedule_names(key)
         # A late schedule starts at 1, so that schedules that are on time go first.
-        attempts = 1 if now_us - due_us >= ON_TIME_US else 0
+        attempts = 1 if wall_us - due_us >= ON_TIME_US else 0
         rank = self._due_counts[namespace]
 
         self._enqueue(_DueSchedule(attempts, rank, due_us, key, namespace))

@@ -99,8 +99,8 @@ class NewTaskLeases:
         if queue is None or ns_prefix in self._unleased or not queue.has_credit():
             return False
 
-        now_us = self._context.builder.stamp_us()
-        now = ClusterMoment(now_us, self._context.clock_us(now_us))
+        monotonic_us = self._context.builder.stamp_us()
+        now = ClusterMoment(monotonic_us, self._context.to_wall_us(monotonic_us))
 
         # These tuples sort in the order of delivery: highest priority first, then earliest due time.
         ready: list[tuple[int, int, Due]] = []
@@ -116,7 +116,7 @@ class NewTaskLeases:
             if lane_name:
                 has_lanes = True
 
-            if due.due_us > now_us or record[FLAGS_AT] & FLAG_AWAITS_BATCH:
+            if due.due_us > monotonic_us or record[FLAGS_AT] & FLAG_AWAITS_BATCH:
                 continue
 
             if lane_name:

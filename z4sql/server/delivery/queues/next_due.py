@@ -50,18 +50,18 @@ class NextDue:
             self._scanned_to = self._ns_prefix + self._marks[0]
             self._marks.clear()
 
-    def next_us(self, now_us: int, cursor: bytes) -> int:
+    def next_us(self, monotonic_us: int, cursor: bytes) -> int:
         """Return the time at which the next task becomes due, or `NEVER_US` if there is none.
 
         The result may be too early, for example if that task was deleted, but it is never too late.
 
         Args:
-            now_us: The current time. Like the result, it is in monotonic cluster time.
+            monotonic_us: The current time. Like the result, it is in monotonic cluster time.
             cursor: The position in the due-time index at which the search starts. The caller must already
                 have advanced it past the tasks that are due now.
         """
         marks = self._marks
-        now = time_bytes(now_us)
+        now = time_bytes(monotonic_us)
         while marks and marks[0] <= now:
             heappop(marks)
 

@@ -101,7 +101,7 @@ class RejectionLog:
 
     def list_recent(self) -> list[pb.Rejection]:
         """Return copies of the rows that have had a rejection in the last hour."""
-        wall_us = self._clock.now_us()
+        wall_us = self._clock.wall_us()
         recent: list[pb.Rejection] = []
         for rejections in self._users.values():
             rejections.expire(wall_us)
@@ -175,7 +175,7 @@ class RejectionLog:
         return _Caller(user, _sanitize(" ".join(parts)))
 
     def _add(self, caller: _Caller, namespace: str, error: CallError, tasks: int) -> None:
-        wall_us = self._clock.now_us()
+        wall_us = self._clock.wall_us()
         rejections = self._users[caller.user.name if caller.user else ""]
 
         # A request can fail before its permissions are checked, but must not reach another tenant's alerts.

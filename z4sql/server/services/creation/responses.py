@@ -28,7 +28,7 @@ CreateCallback = Callable[[pb.CreateTasksResponse | CallError], None]
 
 
 def fill_created_task(
-    task: pb.Task, request: pb.CreateTaskRequest, result: pb.CreateTaskResult, clock_us: Callable[[], int]
+    task: pb.Task, request: pb.CreateTaskRequest, result: pb.CreateTaskResult, wall_us: Callable[[], int]
 ) -> None:
     """Fill in the Task message that is returned to a client that created a single task.
 
@@ -38,7 +38,7 @@ def fill_created_task(
         task: The empty message.
         request: The request that created the task.
         result: The task's ID and etag. The etag is empty if an earlier call created the task.
-        clock_us: Returns the wall-clock time of the cluster, which determines whether the task has expired.
+        wall_us: Returns the wall-clock time of the cluster, which determines whether the task has expired.
     """
     task.id = result.task_id
     task.namespace = request.namespace
@@ -64,7 +64,7 @@ def fill_created_task(
     if request.HasField("expire_at"):
         expire_at_us = timestamp_us(request.expire_at)
         set_timestamp(task.expire_at, expire_at_us)
-        if expire_at_us <= clock_us():
+        if expire_at_us <= wall_us():
             task.state = "expired"
 
 

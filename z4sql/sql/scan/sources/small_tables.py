@@ -46,7 +46,7 @@ class TableRequest:
     """
 
     store: Store
-    now_us: int
+    wall_us: int
     patterns: Sequence[str] = (WILDCARD,)
     kinds: frozenset[str] | None = None
 
@@ -73,9 +73,9 @@ def read_namespaces(request: TableRequest) -> tuple[pa.Table, bool]:
         **{field.name: list(map(attrgetter(field.name), settings)) for field in fields(NamespaceSettings)},
         "created_at": [clock.to_wall_clock(item.created_at_us) for item in settings],
         "dead_retention_seconds": [item.effective_dead_retention_seconds for item in settings],
-        "paused": [item.is_paused(request.now_us) for item in settings],
+        "paused": [item.is_paused(request.wall_us) for item in settings],
         "paused_until": [
-            item.paused_until_us if item.is_paused(request.now_us) else None for item in settings
+            item.paused_until_us if item.is_paused(request.wall_us) else None for item in settings
         ],
         "rate_limit_text": [format_rate(item.rate_limit) or None for item in settings],
         "rate_limit_per_key_text": [format_rate(item.rate_limit_per_key) or None for item in settings],
@@ -127,7 +127,7 @@ def read_lanes(request: TableRequest) -> tuple[pa.Table, bool]:
         # A burst lets a task start earlier than the steady rate would.
         burst_allowance_us = (limits.burst - 1) * limits.interval_us
         next_start_us = lane.next_start_us - burst_allowance_us + clock.offset_us
-        is_throttled = bool(lane.next_start_us) and next_start_us > request.now_us
+        is_throttled = bool(lane.next_start_us) and next_start_us > request.wall_us
         rows.append(
             {
                 "namespace": name,

@@ -95,10 +95,10 @@ class _IndexSource(TaskSource):
 class StateSource(_IndexSource):
     """A `TableSource` for one view by state. For ``failing``, it may also return other scheduled tasks."""
 
-    def __init__(self, view: View, replica: ReplicaView, limits: QueryLimits, now_us: int) -> None:
+    def __init__(self, view: View, replica: ReplicaView, limits: QueryLimits, wall_us: int) -> None:
         super().__init__(replica.store, limits, replica.segments)
         self._view = view
-        self._now_us = now_us
+        self._wall_us = wall_us
 
     def scan_and_clock(self, request: ScanRequest) -> tuple[Iterator[pa.RecordBatch], ClockSteps]:
         with self.translate_errors(), self._block_writes():
@@ -218,7 +218,7 @@ class StateSource(_IndexSource):
 
         cursor = self._store.cursor(keys.DUE + _END)
         queued = self._scan_index(keys.WAITING, whole_namespaces)
-        monotonic_us = self._now_us - clock.offset_us
+        monotonic_us = self._wall_us - clock.offset_us
         return self._list_scheduled(cursor, queued, bounds, monotonic_us)
 
     def _list_failed(self, summaries: Iterator[Item], bounds: _Bounds) -> Iterator[bytes]:
@@ -239,21 +239,21 @@ class StateSource(_IndexSource):
     ) -> Iterator[bytes]:
         """Yield the keys of the scheduled tasks that are due closest to now, in the past or the future."""
         # The queues are not all ordered by the next attempt, so they are read completely.
-        nearest_queued = nsmallest(NEAREST_ROWS, _rank_queued(queued, bounds, monotonic_us, self._now_us))
+        nearest_queued = nsmallest(NEAREST_ROWS, _rank_queued(queued, bounds, monotonic_us, self._wall_us))
         streams: list[Iterable[tuple[int, bytes]]] = [nearest_queued]
 
         # Walking away from now, in either direction, gives a stream that is sorted by distance.
-        for kind, now_us in ((keys.DUE, monotonic_us), (keys.AT_TIME, self._now_us)):
+        for kind, on_index_clock_us in ((keys.DUE, monotonic_us), (keys.AT_TIME, self._wall_us)):
             for first_key in _find_sections(cursor, kind, bounds):
                 self._limits.check(0)
                 section = keys.prefix_of_entry(first_key)
-                now_key = section + keys.time_bytes(now_us)
+                now_key = section + keys.time_bytes(on_index_clock_us)
 
                 upcoming = _walk(cursor, section, now_key, backwards=False)
-                streams.append(_rank_due(upcoming, section, now_us))
+                streams.append(_rank_due(upcoming, section, on_index_clock_us))
                 if first_key < now_key:
                     overdue = _walk(cursor, section, now_key, backwards=True)
-                    streams.append(_rank_due(overdue, section, now_us))
+                    streams.append(_rank_due(overdue, section, on_index_clock_us))
 
         for _, task_key in islice(merge(*streams), NEAREST_ROWS):
             yield task_key
@@ -406,17 +406,17 @@ def _list_leased(rows: Iterator[Item]) -> Iterator[bytes]:
         yield task_key
 
 
-def _rank_queued(queued: Iterator[Item], bounds: _Bounds, monotonic_us: int, wall_clock_us: int) -> _Ranked:
+def _rank_queued(queued: Iterator[Item], bounds: _Bounds, monotonic_us: int, wall_us: int) -> _Ranked:
     """Rank the entries of queues by their distance from now, which is given in both kinds of time."""
     for key, value in queued:
         ns_prefix = keys.namespace_of_key(key)
         if ns_prefix in bounds:
             _, is_wall_clock, due_us, _ = WAITING_VALUE.unpack(value)
-            now_us = wall_clock_us if is_wall_clock else monotonic_us
-            yield abs(due_us - now_us), ns_prefix + keys.suffix_of(key)
+            on_task_clock_us = wall_us if is_wall_clock else monotonic_us
+            yield abs(due_us - on_task_clock_us), ns_prefix + keys.suffix_of(key)
 
 
-def _rank_due(entries: Iterator[Item], section: bytes, now_us: int) -> _Ranked:
+def _rank_due(entries: Iterator[Item], section: bytes, on_index_clock_us: int) -> _Ranked:
     """Rank the scheduled tasks among the entries of a due-time index by their distance from now."""
     ns_prefix = keys.namespace_of_level(keys.strip_kind(section))
     for key, value in entries:
@@ -424,7 +424,7 @@ def _rank_due(entries: Iterator[Item], section: bytes, now_us: int) -> _Ranked:
         is_leased = any(value[:8])
         if not is_leased:
             due_us = keys.decode_time(keys.encoded_time_of(key))
-            yield abs(due_us - now_us), ns_prefix + keys.suffix_of(key)
+            yield abs(due_us - on_index_clock_us), ns_prefix + keys.suffix_of(key)
 
 
 def _find_sections(cursor: StoreCursor, kind: bytes, ns_prefixes: Iterable[bytes]) -> Iterator[bytes]:

@@ -11,9 +11,15 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tests.sql.tool_results import create_front, drain, filled_machine
+from z4sql.mysql.binder.bind import bind
+from z4sql.mysql.context import StatementContext
 from z4sql.mysql.errors import SqlError
+from z4sql.mysql.lowering.statement import lower
+from z4sql.mysql.parser.grammar import parse
 from z4sql.mysql.statements.frontend import Front
+from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.executor.constants import Evaluation
+from z4sql.sql.executor.task_lowering import TaskLowering
 
 BOUND = "namespace = 'other' AND deliver_at >= '2022-04-16' AND deliver_at < '2022-04-17'"
 ZONES = ("Europe/Berlin", "Asia/Tokyo", "America/New_York", "Australia/Sydney")
@@ -77,6 +83,14 @@ async def test_work_for_a_list_of_dates_does_not_grow_with_its_invalid_numbers(f
     # The planner searches for the possible times with one comparison for each end.
     (_, condition, _) = search.call_args.args
     assert len(list(condition.walk())) < 200
+
+
+def test_list_of_dates_becomes_two_lookups_without_calls_of_python() -> None:
+    numbers = ", ".join(map(str, range(20310101, 20310201)))
+    bound = bind(parse(f"SELECT DATE(deliver_at) IN ({numbers}) FROM tasks"), Z4Catalog(), "z4")
+    lowered = lower(bound, TaskLowering(StatementContext(0)))
+    assert lowered.sql.count(" in (") == 2
+    assert "my_" not in lowered.sql
 
 
 async def test_a_list_with_null_is_true_or_unknown(front: Front) -> None:

@@ -92,10 +92,13 @@ nav:
           - how-to/prepare-for-production.md
           - how-to/run-a-cluster.md
           - how-to/deploy-on-kubernetes.md
+          - how-to/use-a-load-balancer.md
           - how-to/size-a-peer.md
           - how-to/monitor-a-cluster.md
+          - how-to/tune-timeouts.md
           - how-to/upgrade-a-cluster.md
           - how-to/back-up-and-restore.md
+          - how-to/run-a-standby.md
           - how-to/recover-from-failures.md
       - Protect data:
           - how-to/secure-a-cluster.md

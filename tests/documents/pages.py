@@ -130,6 +130,3 @@ class Page:
 README = Page(ROOT / "README.md")
 PAGES = [README, *map(Page, sorted(DOCS.rglob("*.md")))]
 GUIDES = [page for page in PAGES if page.path.parent.name == "how-to" and page.path.stem != "index"]
-_UNCONVERTED_NAMES = Path(__file__).with_name("unconverted_guides.txt").read_text().split()
-UNCONVERTED_GUIDES = [guide for guide in GUIDES if guide.path.name in _UNCONVERTED_NAMES]
-"""The guides that do not yet name their files and terminals."""

@@ -12,15 +12,14 @@ from typing import NamedTuple
 import pytest
 
 from tests.documents.outputs import match_lines, match_output
-from tests.documents.pages import DOCS, GUIDES, ROOT, UNCONVERTED_GUIDES, Page
+from tests.documents.pages import DOCS, GUIDES, ROOT, Page
 from tests.documents.reader import find_runnable_blocks, follow_page
 from z4sql.app import App, TaskFunction
 from z4sql.client import AsyncClient, Client, Worker
 
 pytestmark = pytest.mark.system
 
-FOLLOWED_PAGES = [page for page in GUIDES if page not in UNCONVERTED_GUIDES]
-FOLLOWED_PAGES += [Page(DOCS / name) for name in ("index.md", "install.md", "concepts/tasks.md")]
+FOLLOWED_PAGES = GUIDES + [Page(DOCS / name) for name in ("index.md", "install.md", "concepts/tasks.md")]
 
 
 def fence(header: str, code: str) -> str:
@@ -35,6 +34,12 @@ def follow_text(text: str, directory: Path) -> list[str]:
 def test_page_works_as_written(page: Page, tmp_path: Path) -> None:
     if problems := follow_page(page, tmp_path):
         pytest.fail("\n\n".join(f"{page}, {problem}" for problem in problems), pytrace=False)
+
+
+def test_query_of_the_security_guide_runs(tmp_path: Path) -> None:
+    """The guide's own peer accepts only a password that the reader types at a prompt."""
+    query = Page(DOCS / "how-to/secure-a-cluster.md").find_block("FROM changes")
+    assert follow_text(fence("sql", query.code), tmp_path) == []
 
 
 def test_wrong_outputs_and_a_dependence_on_an_earlier_program_are_reported(tmp_path: Path) -> None:

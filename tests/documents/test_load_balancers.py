@@ -22,7 +22,7 @@ from z4sql.proto.rpcs import Rpc
 
 pytestmark = pytest.mark.system
 
-GUIDE = Page(DOCS / "how-to/run-a-cluster.md")
+GUIDE = Page(DOCS / "how-to/use-a-load-balancer.md")
 PATH = f"{os.environ['PATH']}:/usr/sbin"
 NGINX_FILE = """
 daemon off;

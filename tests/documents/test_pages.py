@@ -34,7 +34,7 @@ def find_invalid_blocks(page: Page) -> list[str]:
                 compile(block.source, page.path, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
             except SyntaxError as error:
                 found.append(str(error))
-        elif block.language in ("bash", "sh") and not block.skip_reason:
+        elif block.language in ("bash", "sh"):
             errors = ((command, find_usage_error(command)) for command in find_commands(block.code))
             found += [f"{shlex.join(command)}: {error}" for command, error in errors if error]
         problems += [f"line {block.line}: {problem}" for problem in found]

@@ -27,8 +27,7 @@ from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 from z4sql.versions import NEWEST
 
-_DOCS = Path(__file__).parents[2] / "docs"
-PAGES = (_DOCS / "how-to/query-tasks-with-sql.md", _DOCS / "reference/sql-recipes.md")
+PAGE = Path(__file__).parents[2] / "docs/reference/sql-recipes.md"
 NOON_US = 1_649_937_600_000_000
 """The timestamp 2022-04-14 12:00:00 UTC, in microseconds since the epoch."""
 NOW_US = NOON_US + 3600 * 1_000_000

@@ -1,4 +1,4 @@
-"""Runs every recipe of the SQL guide and its reference page, and compares the result with the documented one.
+"""Runs every recipe of the page "SQL recipes", and compares the result with the documented one.
 
 ``Z4_REWRITE_COOKBOOK=1 pytest tests/sql/test_cookbook.py`` regenerates the documented results. Review the
 diff afterward.
@@ -9,29 +9,26 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-import pytest
-
-from tests.sql.cookbook import PAGES, CookbookRunner, recipes
+from tests.sql.cookbook import PAGE, CookbookRunner, recipes
 
 
-@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.stem)
-async def test_every_recipe_returns_its_documented_result(path: Path, tmp_path: Path) -> None:
-    found = recipes(path)
+async def test_every_recipe_returns_its_documented_result(tmp_path: Path) -> None:
+    found = recipes(PAGE)
     assert len(found) >= 5
-    assert len(found) == path.read_text().count("```sql"), "each statement is followed by its answer"
+    assert len(found) == PAGE.read_text().count("```sql"), "each statement is followed by its answer"
     kitchen = CookbookRunner(tmp_path / "state")
     try:
         responses = [await kitchen.run_query(recipe.sql) for recipe in found]
     finally:
         kitchen.close()
     if os.environ.get("Z4_REWRITE_COOKBOOK"):
-        page = path.read_text()
+        page = PAGE.read_text()
         for recipe, response in zip(found, responses, strict=True):
             page = page.replace(
                 f"{recipe.sql}```\n\n```text\n{recipe.answer}```",
                 f"{recipe.sql}```\n\n```text\n{response}```",
                 1,
             )
-        path.write_text(page)
+        PAGE.write_text(page)
     for recipe, response in zip(found, responses, strict=True):
         assert response == recipe.answer, recipe.sql

@@ -41,7 +41,7 @@ from z4sql.tasks.machine import TaskMachine
 pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs/how-to/back-up-and-restore.md").read_text().partition("\n## Run a standby")[2]
+GUIDE = (ROOT / "docs/how-to/run-a-standby.md").read_text()
 NAMESPACE = "drill.remind"
 LINK_DELAY = "100ms"
 """The delay between the regions in each direction. Messages in flight are lost with the voters."""

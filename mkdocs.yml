@@ -176,6 +176,7 @@ nav:
           - benchmarks.md
       - Contribute:
           - project/contributing.md
+          - project/tests.md
           - how-to/extend-z4.md
           - how-to/release-z4.md
   - Project:

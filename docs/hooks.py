@@ -22,6 +22,7 @@ PROJECT_PAGES = {
     "CONTRIBUTING.md": "project/contributing.md",
     "SECURITY.md": "project/security.md",
     "raftcore/README.md": "project/raftcore.md",
+    "tests/README.md": "project/tests.md",
 }
 """The site's path for each Markdown file outside ``docs/`` that is published as a page."""
 _RELATIVE_LINK = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+(?=(?:#[^)\s]*)?\))")

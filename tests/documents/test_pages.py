@@ -75,7 +75,15 @@ def test_names_commands_and_links_are_valid(page: Page) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "raftcore/README.md", "tests/checklists.md"]
+    "name",
+    [
+        "CHANGELOG.md",
+        "CONTRIBUTING.md",
+        "SECURITY.md",
+        "raftcore/README.md",
+        "tests/README.md",
+        "tests/checklists.md",
+    ],
 )
 def test_links_of_project_page_are_valid(name: str) -> None:
     assert find_broken_links(Page(ROOT / name)) == []

@@ -212,11 +212,13 @@ def cluster(shared_peer: TestCluster) -> Iterator[TestCluster]:
     """
     yield shared_peer
     assert shared_peer.clock.now_us() <= time.time_ns() // 1000, "the module advanced the shared peer's clock"
+
     client = shared_peer.client
     for namespace in client.namespaces.list():
         client.namespaces.delete(namespace.name, force=True)
     for key in client.keys.list():
         client.keys.delete(key.key)
+
     # The next module gets a new client, without the threads and streams of this one.
     client.close()
     shared_peer._client = None
@@ -230,12 +232,16 @@ async def stall_free_clock(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Non
     fixture if a client and a server share the test's event loop, and a pause must not cause a short timeout
     to expire. `time.monotonic` is not affected.
     """
-    now_s = last_read_s = time.monotonic()
+    last_read_s = time.monotonic()
+    now_s = last_read_s
+
+    timer: asyncio.Handle
 
     def read_clock() -> float:
         nonlocal now_s, last_read_s
-        previous_s, last_read_s = last_read_s, time.monotonic()
-        now_s += min(last_read_s - previous_s, 0.05)
+        read_s = time.monotonic()
+        now_s += min(read_s - last_read_s, 0.05)
+        last_read_s = read_s
         return now_s
 
     def tick() -> None:
@@ -309,14 +315,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     cases: Counter[str] = Counter()
     for item in items:
         function = item.nodeid.partition("[")[0]
-        cases[function] += not (item.get_closest_marker("long") or item.get_closest_marker("scenario"))
+        if not item.get_closest_marker("long") and not item.get_closest_marker("scenario"):
+            cases[function] += 1
+
         for name in ("slow", "long", "scenario"):
-            if (marker := item.get_closest_marker(f"{name}_after")) and cases[function] > marker.args[0]:
+            marker = item.get_closest_marker(f"{name}_after")
+            if marker is not None and cases[function] > marker.args[0]:
                 item.add_marker(name)
         if item.get_closest_marker("scenario"):
             item.add_marker("long")
+
     if tier := config.getoption("--tier"):
         items[:] = [item for item in items if find_tier(item) == tier]
+
     if hasattr(config, "workerinput"):
         # In this order, modules that start many processes seldom run at the same time.
         items.sort(key=lambda item: crc32(item.nodeid.partition("::")[0].encode()))
@@ -347,9 +358,12 @@ def forbid_subprocesses(event: str, _arguments: tuple[object, ...]) -> None:
 
     The error is an `OSError`, because the standard library then detects the platform in another way.
     """
-    if event in PROCESS_EVENTS and not os.environ.get("PYTEST_CURRENT_TEST", END_TO_END).startswith(
-        END_TO_END
-    ):
+    if event not in PROCESS_EVENTS:
+        return
+
+    # The variable is not set between tests, when pytest may start its own processes.
+    current_test = os.environ.get("PYTEST_CURRENT_TEST")
+    if current_test is not None and not current_test.startswith(END_TO_END):
         raise PermissionError(f"a test that starts a process must be marked `system` ({event})")
 
 
@@ -365,8 +379,11 @@ def pytest_unconfigure() -> None:
 
 
 def skip_reason(report: pytest.TestReport | pytest.CollectReport) -> str:
-    """Return the reason for a skip. The `longrepr` of a skip is (path, line, reason)."""
-    text = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
+    """Return the reason for a skip."""
+    if isinstance(report.longrepr, tuple):
+        _path, _line, text = report.longrepr
+    else:
+        text = str(report.longrepr)
     return text.removeprefix("Skipped: ")
 
 
@@ -374,9 +391,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     skipped = terminalreporter.stats.get("skipped", [])
     if not skipped:
         return
+
     terminalreporter.section(f"{len(skipped)} skipped, by reason")
     for reason, count in Counter(map(skip_reason, skipped)).most_common():
         terminalreporter.write_line(f"{count:5} {reason}")
+
     needing_root = [report for report in skipped if "root" in report.keywords]
     if needing_root and os.geteuid() == 0:
         terminalreporter.section("tests for root that did not run though this is root", red=True)

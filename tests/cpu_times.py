@@ -19,7 +19,9 @@ _module_times_s: Counter[str] = Counter()
 def _take_cpu_time_s() -> float:
     """Return the CPU time that this process and its exited children have used since the previous call."""
     global _last_s
-    previous_s, _last_s = _last_s, sum(os.times()[:4])
+    times = os.times()
+    previous_s = _last_s
+    _last_s = times.user + times.system + times.children_user + times.children_system
     return _last_s - previous_s
 
 
@@ -31,7 +33,7 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Attach the time to the report, which pytest-xdist sends from its workers to the main process."""
     report = yield
-    report.cpu_time_s = _take_cpu_time_s()
+    report.cpu_time_s = _take_cpu_time_s()  # type: ignore[attr-defined]  # Reports accept extra attributes.
     return report
 
 

@@ -47,7 +47,7 @@ _first_seen: WeakKeyDictionary[threading.Thread, str] = WeakKeyDictionary()
 
 def list_running() -> set[Running]:
     """Return the threads and, on Linux, the child processes that have not exited."""
-    found: set[Running] = set(filter(_needs_stopping, threading.enumerate()))
+    found: set[Running] = {thread for thread in threading.enumerate() if _needs_stopping(thread)}
     for task in Path("/proc/self/task").glob("*"):
         for pid in _read(task / "children").split():
             if command := _read(Path("/proc", pid, "cmdline")):
@@ -71,8 +71,11 @@ def _read(path: Path) -> str:
 
 def _describe(leaked: Running) -> str:
     if isinstance(leaked, Process):
-        test = re.search(r"PYTEST_CURRENT_TEST=([^\0]*)", _read(Path(f"/proc/{leaked.pid}/environ")))
-        return f"process {leaked.pid}, started by {test[1] if test else 'an unknown test'}: {leaked.name}\n"
+        environment = _read(Path(f"/proc/{leaked.pid}/environ"))
+        variable = re.search(r"PYTEST_CURRENT_TEST=(?P<test>[^\0]*)", environment)
+        test = variable["test"] if variable else "an unknown test"
+        return f"process {leaked.pid}, started by {test}: {leaked.name}\n"
+
     frame = sys._current_frames().get(leaked.ident or 0)
     stack = "".join(traceback.format_stack(frame, limit=4)) if frame else ""
     return f"thread {leaked.name!r}, started by {_first_seen.get(leaked, 'a finalizer')}, is at:\n{stack}"

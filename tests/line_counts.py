@@ -22,10 +22,13 @@ def count_lines(*, in_new_threads: bool = False) -> Iterator[list[int]]:
     Args:
         in_new_threads: Whether to include the threads that start inside the block.
     """
-    count, previous, previous_in_threads = [0], sys.gettrace(), threading.gettrace()
+    count = [0]
+    previous = sys.gettrace()
+    previous_in_threads = threading.gettrace()
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
-        count[0] += event == "line"
+        if event == "line":
+            count[0] += 1
         return trace if frame.f_code.co_filename.startswith(_PRODUCT) else None
 
     sys.settrace(trace)

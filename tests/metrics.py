@@ -15,9 +15,13 @@ def read_metrics(port: int) -> dict[str, float]:
     """
     with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=HANG_TIMEOUT_S) as response:
         lines = response.read().decode().splitlines()
-    return {
-        name: float(value) for name, _, value in (line.rpartition(" ") for line in lines if line[0] != "#")
-    }
+
+    values = {}
+    for line in lines:
+        if not line.startswith("#"):
+            series, _, value = line.rpartition(" ")
+            values[series] = float(value)
+    return values
 
 
 def sample_metrics(port: int, *, sql: bool = False) -> dict[str, float]:
@@ -29,8 +33,14 @@ def sample_metrics(port: int, *, sql: bool = False) -> dict[str, float]:
         sql: Whether to wait for a sample of the SQL process too.
     """
     called_s = time.time()
-    for process in ("peer", "sql") if sql else ("peer",):
-        series = f'z4_last_sample_timestamp_seconds{{process="{process}"}}'
-        wait_for(lambda series=series: read_metrics(port).get(series, 0) > called_s, f"a new {series}")
+    _wait_for_sample(port, "peer", called_s)
+    if sql:
+        _wait_for_sample(port, "sql", called_s)
+
     # A scrape is not atomic, so the one that had the new time may also have had older values.
     return read_metrics(port)
+
+
+def _wait_for_sample(port: int, process: str, after_s: float) -> None:
+    series = f'z4_last_sample_timestamp_seconds{{process="{process}"}}'
+    wait_for(lambda: read_metrics(port).get(series, 0) > after_s, f"a new {series}")

@@ -16,7 +16,7 @@ def free_address() -> str:
 
 
 def connect_when_listening(port: int) -> socket.socket:
-    """Connect to a loopback port, retrying for ten seconds while its server starts."""
+    """Connect to a loopback port, and retry while its server starts."""
     deadline_s = time.monotonic() + HANG_TIMEOUT_S
     while True:
         try:

@@ -18,7 +18,9 @@ from pathlib import Path
 from typing import IO
 
 _PROBE_TIMEOUT_S = 60
-_STARTED, _PASSED, _FAILED = "started", "passed", "FAILED"
+_STARTED = "started"
+_PASSED = "passed"
+_FAILED = "FAILED"
 
 
 @dataclass(frozen=True)
@@ -89,14 +91,17 @@ def read_commit() -> str:
 
 def run_step(step: Step, directory: Path, lock: IO[str]) -> str:
     """Run a step unless it has a result in the commit's `directory`, and return a line for the report."""
-    journal, log = directory / f"{step.name}.journal", directory / f"{step.name}.log"
+    journal = directory / f"{step.name}.journal"
+    log = directory / f"{step.name}.log"
     events = journal.read_text().splitlines() if journal.exists() else []
     if events and events[-1] != _STARTED:
         return events[-1]
+
     # An interrupted attempt may already have shown a failure, so the report mentions it.
     note = f", after {len(events)} interrupted attempt(s)" if events else ""
     if missing := [need.name for need in step.needs if not need.is_available()]:
         return f"skipped{note}: needs {' and '.join(missing)}"
+
     print(f"Running `{step.command}`, with its output in {log}", file=sys.stderr, flush=True)
     with journal.open("a", buffering=1) as records, log.open("a") as output:
         print(_STARTED, file=records)
@@ -111,6 +116,7 @@ def run_step(step: Step, directory: Path, lock: IO[str]) -> str:
         )
         if status == 0 and read_commit() != directory.name:
             sys.exit(f"the commit changed during the step {step.name}, so its result was discarded")
+
         duration = f"{(time.monotonic() - start_s) / 60:.1f} min"
         result = f"{_FAILED} in {duration}{note}: see {log}" if status else f"{_PASSED} in {duration}{note}"
         print(result, file=records)
@@ -125,6 +131,7 @@ def main(steps: Sequence[Step]) -> int:
     selected = parser.parse_args().steps or names
     if unknown := [name for name in selected if name not in names]:
         parser.error(f"unknown step {unknown[0]!r}; choose from {', '.join(names)}")
+
     directory = Path("build/release-check", read_commit())
     directory.mkdir(parents=True, exist_ok=True)
     with (directory.parent / "lock").open("w") as lock:
@@ -132,11 +139,16 @@ def main(steps: Sequence[Step]) -> int:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             sys.exit("cannot start, because another release check or one of its steps is still running")
+
         results = []
         print(f"Checks of commit {directory.name}", flush=True)
         for step in steps:
-            results.append(run_step(step, directory, lock) if step.name in selected else "not selected")
-            print(f"{step.name:10} {results[-1]}", flush=True)
+            if step.name in selected:
+                result = run_step(step, directory, lock)
+            else:
+                result = "not selected"
+            results.append(result)
+            print(f"{step.name:10} {result}", flush=True)
     return int(any(result.startswith(_FAILED) for result in results))
 
 

@@ -5,6 +5,7 @@ Mark a test as ``randomized`` if it uses `first_seed` or `repeats`, so that `mak
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterable
 from typing import TypeVar
@@ -23,7 +24,9 @@ SEED_STEP = 1_000_000
 
 def repeats(count: int) -> int:
     """Return two fifths of `count`, rounded up, or `count` times `Z4_EXAMPLES_TIMES` in a long run."""
-    return count * _LONG_TIMES or -(-count * 2 // 5)
+    if _LONG_TIMES:
+        return count * _LONG_TIMES
+    return math.ceil(count * 2 / 5)
 
 
 def first_seed() -> int:

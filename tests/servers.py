@@ -19,6 +19,7 @@ from z4sql.testing.ports import free_ports
 
 
 def find_program(name: str) -> str | None:
+    """Return the path of a program in PostgreSQL's directories or on ``PATH``, or None if it is missing."""
     directories = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
     return shutil.which(name, path=os.pathsep.join([*map(str, directories), os.environ["PATH"]]))
 
@@ -26,9 +27,11 @@ def find_program(name: str) -> str | None:
 @contextmanager
 def run_postgresql() -> Iterator[str]:
     """Start PostgreSQL with the user ``z4``, and yield the directory of its socket."""
-    initdb, postgres = find_program("initdb"), find_program("postgres")
+    initdb = find_program("initdb")
+    postgres = find_program("postgres")
     if initdb is None or postgres is None:
         pytest.skip("PostgreSQL is not installed")
+
     # PostgreSQL refuses to run as root.
     user = "postgres" if os.geteuid() == 0 else None
     with tempfile.TemporaryDirectory(prefix="z4-postgres-") as directory:
@@ -39,6 +42,7 @@ def run_postgresql() -> Iterator[str]:
             shutil.chown(data, user)
         make = [initdb, "-D", str(data), "-U", "z4", "-A", "trust", "-E", "UTF8", "--no-sync"]
         subprocess.run(make, user=user, check=True, capture_output=True, cwd=directory)
+
         log = Path(directory) / "log"
         with log.open("w") as output:
             server = subprocess.Popen(

@@ -17,12 +17,14 @@ from z4sql.testing import TestCluster
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
+    """Provide a peer that serves SQL to the tests of one module."""
     with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
         wait_for(lambda: is_serving_sql(started), "the SQL port")
         yield started
 
 
 def is_serving_sql(cluster: TestCluster) -> bool:
+    """Return True if the cluster's SQL port responds to a query on its replica."""
     with suppress(pymysql.OperationalError):
         return bool(query_dicts(cluster, "SELECT COUNT(*) FROM namespaces"))
     return False
@@ -40,4 +42,5 @@ def query_dicts(cluster: TestCluster, sql: str, *arguments: object) -> list[dict
 
 
 def run_z4t(cluster: TestCluster, *arguments: object) -> None:
+    """Run a z4t command against the cluster, and assert that it succeeds."""
     assert main(["-t", cluster.address, *map(str, arguments)]) == 0

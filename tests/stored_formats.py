@@ -47,7 +47,8 @@ PROMISE = (
     "a cluster can be rolled back. Undo the change instead of recording the new format."
 )
 
-_SHARD, _NODE = ShardId(1), NodeId(2)
+_SHARD = ShardId(1)
+_NODE = NodeId(2)
 _MEMBERSHIP = Membership(
     voters=frozenset({NodeId(2), NodeId(3)}),
     outgoing=frozenset({NodeId(2), NodeId(4)}),
@@ -140,7 +141,9 @@ def _list_schema(name: str, parent: FileDescriptorProto | DescriptorProto) -> It
     """Yield the number, label and type of each field. An older release would ignore a new field."""
     for enum in parent.enum_type:
         yield f"enum {name}.{enum.name} {sorted(value.number for value in enum.value)}"
-    for message in parent.message_type if isinstance(parent, FileDescriptorProto) else parent.nested_type:
+
+    messages = parent.message_type if isinstance(parent, FileDescriptorProto) else parent.nested_type
+    for message in messages:
         fields = sorted((field.number, field.label, field.type) for field in message.field)
         listed = " ".join(f"{number}:{label}:{kind}" for number, label, kind in fields)
         yield f"message {name}.{message.name} ({listed})"

@@ -10,6 +10,7 @@ import os
 import shlex
 import time
 from collections import Counter
+from collections.abc import Iterable
 from zlib import crc32
 
 import pytest
@@ -29,6 +30,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.option.hypothesis_seed = first_seed()
     config.pluginmanager.register(TimeBudget(config))
+
+
+def _count_by_folder(tests: Iterable[str]) -> Counter[str]:
+    return Counter(os.path.dirname(test.partition("::")[0]) for test in tests)
 
 
 class TimeBudget:
@@ -74,18 +79,19 @@ class TimeBudget:
             self._failed.append(report.nodeid)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        seed, write = first_seed(), terminalreporter.write_line
+        seed = first_seed()
+        write = terminalreporter.write_line
         terminalreporter.section(f"seed {seed}: ran {len(self._started)} of {len(self._planned)} tests")
-        planned, started = (
-            Counter(os.path.dirname(test.partition("::")[0]) for test in tests)
-            for tests in (self._planned, self._started)
-        )
+        planned = _count_by_folder(self._planned)
+        started = _count_by_folder(self._started)
         for folder, count in sorted(planned.items()):
             write(f"{started[folder]:5} of {count:<5} {folder}")
+
         times = os.environ.get("Z4_EXAMPLES_TIMES", "0")
         for test in dict.fromkeys(self._failed):
             command = f"pytest {shlex.quote(test)} --hypothesis-seed={seed}"
             write(f"replay: Z4_SEED={seed} Z4_EXAMPLES_TIMES={times} {command}")
+
         omitted = [at for at, test in enumerate(self._planned) if test not in self._started]
         if omitted:
             write(f"continue with: make test-long SEED={seed} START={self._config.option.start + omitted[0]}")

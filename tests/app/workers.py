@@ -13,6 +13,7 @@ PATIENCE = timedelta(seconds=HANG_TIMEOUT_S)
 
 @asynccontextmanager
 async def working(app: App, import_path: str = "") -> AsyncIterator[None]:
+    """Run a worker of `app` on the test's event loop until the block exits."""
     worker = asyncio.create_task(app.run_worker_async(import_path=import_path))
     try:
         yield

@@ -15,15 +15,17 @@ PROGRAMS = {"z4": z4.main, "z4t": z4t.main}
 
 def run_cli(program: str, *arguments: str | Path, stdin_bytes: bytes = b"") -> CompletedProcess[str]:
     """Run `program` in this process with `stdin_bytes` as stdin, and return its exit code and output."""
-    stdin, stdout, stderr = (
-        io.TextIOWrapper(io.BytesIO(content), encoding="utf-8", write_through=True)
-        for content in (stdin_bytes, b"", b"")
-    )
+    output = io.BytesIO()
+    errors = io.BytesIO()
+    stdin = io.TextIOWrapper(io.BytesIO(stdin_bytes), encoding="utf-8", write_through=True)
+    stdout = io.TextIOWrapper(output, encoding="utf-8", write_through=True)
+    stderr = io.TextIOWrapper(errors, encoding="utf-8", write_through=True)
+
     words = [*map(str, arguments)]
     with patch.multiple(sys, stdin=stdin, stdout=stdout, stderr=stderr):
         try:
             code = PROGRAMS[program](words)
         except SystemExit as ended:
             code = int(ended.code or 0)
-    out, err = (stream.buffer.getvalue().decode() for stream in (stdout, stderr))
-    return CompletedProcess([program, *words], code, out, err)
+
+    return CompletedProcess([program, *words], code, output.getvalue().decode(), errors.getvalue().decode())

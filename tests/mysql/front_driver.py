@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence, Set
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Sequence, Set
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import cache
+from typing import cast
 
 import pyarrow as pa
 import pytest
@@ -24,11 +25,12 @@ from z4sql.mysql.statements.session import Session
 from z4sql.mysql.values.types import Kind, ResultColumn, SqlType
 from z4sql.mysql.wire.connections import ConnectionRegistry
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.executor.executor import LiveRows, QueryService
+from z4sql.sql.executor.executor import QueryService
+from z4sql.sql.executor.explanations import LiveRows
 from z4sql.sql.executor.extensions import register_extensions
 from z4sql.sql.executor.statement_cache import CachedShape
 from z4sql.sql.scan.cache.column_cache import ReplicaView
-from z4sql.sql.scan.replication.replica import QueryActivity
+from z4sql.sql.scan.replication.replica import QueryActivity, SqlReplica
 
 register_extensions()
 
@@ -36,7 +38,7 @@ NOW_US = 1_700_000_000_000_000
 COLUMN = ResultColumn("n", SqlType(Kind.INT))
 
 
-async def _batches() -> AsyncIterator[pa.RecordBatch]:
+async def _batches() -> AsyncGenerator[pa.RecordBatch]:
     yield pa.RecordBatch.from_pydict({"n": [1]})
 
 
@@ -50,10 +52,8 @@ class NoCopy:
     async def wake(self, timeout_s: float) -> None:
         return
 
-    @contextmanager
-    def acquire(self) -> Iterator[ReplicaView]:
+    def acquire(self) -> AbstractContextManager[ReplicaView]:
         raise ReplicaUnavailable("there is no copy")
-        yield
 
     async def wait_for(self, index: int, timeout_s: float) -> None:
         raise ReplicaUnavailable("there is no copy")
@@ -70,6 +70,10 @@ def engine() -> LocalEngine:
     return LocalEngine()
 
 
+def _create_service() -> QueryService:
+    return QueryService(cast("SqlReplica", NoCopy()), engine(), Z4Catalog())
+
+
 def reads_tasks(query: exp.Expression) -> bool:
     return any(
         table.name.lower() in {"task", *(known.name for known in Z4Catalog().tables("z4"))}
@@ -80,7 +84,7 @@ def reads_tasks(query: exp.Expression) -> bool:
 
 @dataclass
 class RecordingRunner:
-    service: QueryService = field(default_factory=lambda: QueryService(NoCopy(), engine(), Z4Catalog()))
+    service: QueryService = field(default_factory=_create_service)
     texts: list[str] = field(default_factory=list)
     queries: list[exp.Expression] = field(default_factory=list)
     contexts: list[StatementContext] = field(default_factory=list)
@@ -153,6 +157,8 @@ class FixedConnections(ConnectionRegistry):
 
 
 class FrontDriver:
+    """A session that executes statements without a socket, and only records the queries on z4's tables."""
+
     def __init__(self, user: str = "root", database: str | None = "z4") -> None:
         self.runner = RecordingRunner()
         self.connections = FixedConnections()
@@ -160,9 +166,11 @@ class FrontDriver:
         self.session: Session = self.front.open_session(1, user, "localhost", database, {})
 
     async def run(self, sql: str) -> Result:
+        """Execute ``sql`` in the session, and return its result."""
         return await self.front.execute(self.session, sql)
 
     async def rows(self, sql: str) -> list[tuple[object, ...]]:
+        """Execute ``sql``, which must have a result set, and return its rows."""
         result = await self.run(sql)
         assert isinstance(result, ResultSet), sql
         return await rows_of(result)
@@ -174,6 +182,7 @@ class FrontDriver:
         return self.runner.texts[-1]
 
     async def error(self, sql: str) -> SqlError:
+        """Execute ``sql``, which must fail, and return its error."""
         with pytest.raises(SqlError) as caught:
             await self.run(sql)
         return caught.value

@@ -33,12 +33,14 @@ class Ledger:
         self._numbers = itertools.count()
 
     def new_request(self) -> str:
+        """Return a new request ID, and record that its write is attempted."""
         with self._lock:
             request_id = f"request-{next(self._numbers)}"
             self.tried.add(request_id)
         return request_id
 
     def acknowledge(self, request_id: str, task_id: str) -> None:
+        """Record an acknowledged write, and assert that a retry returned the same task ID."""
         with self._lock:
             known = self.acknowledged.setdefault(request_id, task_id)
             self.acknowledged_at.append(time.monotonic())
@@ -111,7 +113,8 @@ class Writer:
 
     def wait_acknowledged(self, count: int) -> float:
         """Wait for `count` more acknowledged writes, and return the elapsed time in seconds."""
-        started, wanted = time.monotonic(), len(self._ledger.acknowledged) + count
+        started = time.monotonic()
+        wanted = len(self._ledger.acknowledged) + count
         while len(self._ledger.acknowledged) < wanted:
             assert self._failure is None, self._failure
             assert time.monotonic() < started + HANG_TIMEOUT_S, (

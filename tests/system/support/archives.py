@@ -46,9 +46,11 @@ def archive_three_tasks(peer: PeerProcess, location: str, kind: str) -> list[str
         client.create(NAMESPACE, metadata=METADATA, payload=b"Hi", priority=3, group="g", batch="b")
         with client.consume(NAMESPACE) as tasks:
             deliveries = iter(tasks)
-            (done := next(deliveries)).ack(result=b"sent")
+            done = next(deliveries)
+            done.ack(result=b"sent")
             client.create(NAMESPACE, metadata=METADATA, unique_key="u")
-            (dead := next(deliveries)).dead("no such mailbox")
+            dead = next(deliveries)
+            dead.dead("no such mailbox")
         canceled = client.create(NAMESPACE, metadata=METADATA, delay=timedelta(days=1))
         client.cancel(NAMESPACE, canceled)
     command = ["archive", "-t", peer.service_address, "--to", location, "--format", kind, "--once"]
@@ -57,6 +59,7 @@ def archive_three_tasks(peer: PeerProcess, location: str, kind: str) -> list[str
 
 
 def check_archived_tasks(peer: PeerProcess, location: str, kind: str) -> None:
+    """Archive three tasks, and assert that SQL returns the same rows from the archive and from the store."""
     archive_three_tasks(peer, location, kind)
     assert query(peer.ports.sql, "SHOW TABLES LIKE 'arch%'") == [("archived_tasks",)]
     columns = ", ".join(column.name for column in TASKS.columns)

@@ -10,5 +10,6 @@ from z4sql.cli.dev.local_cluster import PeerProcess
 
 
 def restored(file: Path, peer: PeerProcess, *flags: str) -> subprocess.CompletedProcess[str]:
+    """Run ``z4 restore`` to restore the backup `file` into the directories of `peer`."""
     directories = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
     return run_cli("z4", "restore", file, *directories, *flags)

@@ -24,13 +24,16 @@ per million, and the true wall-clock time in nanoseconds from which that rate ap
 
 def change_clocks(path: Path) -> None:
     """Add the errors that the file at `path` then contains to every later reading of the clocks."""
-    true_ns, read_ns = time.time_ns, time.clock_gettime_ns
+    true_ns = time.time_ns
+    read_ns = time.clock_gettime_ns
     with path.open("rb") as file:
         errors = mmap(file.fileno(), ERRORS.size, access=ACCESS_READ)
 
     def error_ns(*, of_uptime: bool) -> int:
         wall_ns, uptime_ns, rate_ppm, since_ns = ERRORS.unpack(errors)
-        return int((uptime_ns if of_uptime else wall_ns) + (true_ns() - since_ns) * rate_ppm // 1_000_000)
+        jump_ns = uptime_ns if of_uptime else wall_ns
+        drift_ns = (true_ns() - since_ns) * rate_ppm // 1_000_000
+        return int(jump_ns + drift_ns)
 
     time.time_ns = lambda: true_ns() + error_ns(of_uptime=False)
     time.clock_gettime_ns = lambda clock: read_ns(clock) + error_ns(of_uptime=True)

@@ -31,6 +31,7 @@ def newest_wal(store: Path) -> Path:
 
 
 def flip_byte(path: Path, at: int, bits: int = 0x5A) -> None:
+    """Invert the `bits` of the byte at the offset `at` of a file."""
     with path.open("r+b") as file:
         file.seek(at)
         old = file.read(1)

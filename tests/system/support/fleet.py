@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from celery import Celery
@@ -60,8 +61,9 @@ class Fleet:
         with ExitStack() as stack:
             for kind, command in _COMMANDS.items():
                 log = stack.enter_context((self._directory / f"{self._name}.{kind}.log").open("w"))
-                environment = self._build_environment(choose_address() if choose_address else self._address)
-                self._processes[kind] = process = subprocess.Popen(
+                address = choose_address() if choose_address else self._address
+                environment = self._build_environment(address)
+                process = subprocess.Popen(
                     command,
                     cwd=self._directory,
                     env=environment,
@@ -69,6 +71,7 @@ class Fleet:
                     stderr=log,
                     start_new_session=True,
                 )
+                self._processes[kind] = process
                 stack.callback(kill_session, process)
             yield
 
@@ -80,12 +83,13 @@ class Fleet:
 
         def is_done(kind: str) -> bool:
             states = {task.state for task in client.list(f"{self._name}.{kind}")}
-            assert self._processes[kind].poll() is None and "dead" not in states, self.read_log(kind)
+            assert self._processes[kind].poll() is None, self.read_log(kind)
+            assert "dead" not in states, self.read_log(kind)
             return states == {"done"}
 
         with Client(self._address, rpc_timeout=HANG_TIMEOUT_S) as client:
             for kind in _COMMANDS:
-                wait_for(lambda kind=kind: is_done(kind), f"the {kind} worker (see {self._directory})")
+                wait_for(partial(is_done, kind), f"the {kind} worker (see {self._directory})")
 
     def _build_environment(self, address: str) -> dict[str, str]:
         return os.environ | {
@@ -97,6 +101,7 @@ class Fleet:
 
 
 def kill_session(process: subprocess.Popen[bytes]) -> None:
+    """Kill a process that leads its own session, together with its children, and wait for its exit."""
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()

@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
+from z4sql.client import OnExisting
 from z4sql.tasks.formats.events import MAX_EVENTS
 
 NEVER_US = 1 << 62
@@ -63,7 +64,7 @@ class Created:
     outcome: Outcome = Outcome.UNKNOWN
     task_id: str = ""
     unique_key: str = ""
-    on_existing: str = "skip"
+    on_existing: OnExisting = "skip"
     group: str = ""
     limit_key: str = ""
     priority: int = 0

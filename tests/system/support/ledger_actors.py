@@ -9,6 +9,7 @@ import random
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from grpc import StatusCode
 
@@ -122,7 +123,10 @@ class Actors:
                 create.limit_key = f"key {generator.randrange(2)}"
             case 3 | 4:
                 create.priority = generator.choice((4, 9))
-        if not create.unique_key and (chance := generator.random()) < 0.3:
+
+        # A task with a unique key neither joins a batch nor waits for one.
+        chance = 1.0 if create.unique_key else generator.random()
+        if chance < 0.3:
             batch = f"batch {now // 2_000_000}"
             if chance < 0.05 and not create.group and not create.limit_key and not create.priority:
                 create.after_batch = batch
@@ -152,7 +156,8 @@ class Actors:
                 )
                 attempt.outcome = Outcome.OK
             except UniqueKeyHeld as held:
-                attempt.task_id, attempt.outcome = held.task_id, Outcome.FAIL
+                attempt.task_id = held.task_id
+                attempt.outcome = Outcome.FAIL
             except Z4Error:
                 # Whatever the error is, one of the client's internal retries may have succeeded.
                 await asyncio.sleep(0.1)
@@ -180,7 +185,8 @@ class Actors:
                     task = await client.cancel(
                         self.namespace, canceled.task_id, unique_key=canceled.unique_key
                     )
-                    canceled.task_id, canceled.outcome = canceled.task_id or task.id, Outcome.OK
+                    canceled.task_id = canceled.task_id or task.id
+                    canceled.outcome = Outcome.OK
                 except (PreconditionFailed, NotFound):
                     canceled.outcome = Outcome.FAIL
                 except Z4Error:
@@ -198,7 +204,11 @@ class Actors:
                     async with client.consume(namespace, limit=1, ack_deadline=LEASE) as tasks:
                         delivery = await asyncio.wait_for(anext(tasks), _CLIENT_TIMEOUT_S)
                         state = next(states)
-                        if await (delivery.ack() if state == "done" else delivery.dead("no")) is Told.DONE:
+                        if state == "done":
+                            outcome = await delivery.ack()
+                        else:
+                            outcome = await delivery.dead("no")
+                        if outcome is Told.DONE:
                             self.history.finishes.append(Finished(namespace, delivery.task.id, state))
                 await asyncio.sleep(0.5)
 
@@ -224,7 +234,8 @@ class Actors:
     ) -> None:
         """Run one consumer session, then disconnect without settling its remaining leases."""
         loop = asyncio.get_running_loop()
-        ends_s = loop.time() + (3600 if steady else generator.uniform(0.5, 4))
+        duration_s = 3600 if steady else generator.uniform(0.5, 4)
+        ends_s = loop.time() + duration_s
         handling: set[asyncio.Task[None]] = set()
         credit = 20 if steady else generator.randint(1, 8)
         tasks = client.consume(self.namespace, prefetch=credit, ack_deadline=LEASE, name=name)
@@ -238,7 +249,8 @@ class Actors:
                             continue
                         delivery = waiting.result()
                         self._record_delivery(name, delivery)
-                        handler = self._handle(name, delivery, generator.random() if not steady else 0.0)
+                        chance = 0.0 if steady else generator.random()
+                        handler = self._handle(name, delivery, chance)
                         task = asyncio.create_task(handler)
                         handling.add(task)
                         task.add_done_callback(handling.discard)
@@ -255,7 +267,8 @@ class Actors:
 
     def _record_delivery(self, name: str, delivery: AsyncDelivery) -> None:
         task = delivery.task
-        assert task.last_attempt_at is not None and task.lease_until is not None, task
+        assert task.last_attempt_at is not None, task
+        assert task.lease_until is not None, task
         waited_s = asyncio.get_running_loop().time() - delivery._received_s
         self.history.deliveries.append(
             Delivered(
@@ -280,20 +293,24 @@ class Actors:
         If the cluster version is 4 or later, the consumer sends about half of its acks and nacks as part of
         the next `Lease` request. It sends the others with the `Settle` RPC.
         """
-        generator, loop = self.generator(name), asyncio.get_running_loop()
-        session, calls = generator.randbytes(16), itertools.count(1)
+        generator = self.generator(name)
+        loop = asyncio.get_running_loop()
+        session = generator.randbytes(16)
+        calls = itertools.count(1)
         handling: set[asyncio.Task[None]] = set()
         held: set[int] = set()
         """The tokens of unsettled leases, including those that this consumer has abandoned."""
         outbox: _Outbox = []
         async with self.client(generator) as client:
             while self.consuming or handling:
-                sending, outbox[:] = outbox[:], []
+                sending = outbox.copy()
+                outbox.clear()
+                max_tasks = generator.randint(1, 8) if self.consuming else 0
                 request = pb.LeaseRequest(
                     namespaces=[self.namespace],
                     consumer=name,
                     lease_ms=LEASE // timedelta(milliseconds=1),
-                    max_tasks=generator.randint(1, 8) if self.consuming else 0,
+                    max_tasks=max_tasks,
                     wait_ms=300,
                     session=session,
                     session_call=next(calls),
@@ -331,7 +348,8 @@ class Actors:
         """
         generator = random.Random(chance)
         await asyncio.sleep(generator.random() * 0.05)
-        for number in range(generator.randrange(3) if chance > 0.4 else 0):
+        reports = generator.randrange(3) if chance > 0.4 else 0
+        for number in range(reports):
             await self._send_lease_request(
                 name, delivery, LeaseAction.EXTEND, LEASE, f"report {number} of lease {delivery.token}"
             )
@@ -346,7 +364,8 @@ class Actors:
             await self._send_lease_request(name, delivery, LeaseAction.DEAD)
         elif chance < 0.8:
             # Six extensions last longer than the attempt timeout.
-            for _ in range(6 if chance > 0.76 else 3):
+            extensions = 6 if chance > 0.76 else 3
+            for _ in range(extensions):
                 await asyncio.sleep(LEASE.total_seconds() * 0.4)
                 await self._send_lease_request(name, delivery, LeaseAction.EXTEND, LEASE)
             await self._send_lease_request(name, delivery, LeaseAction.ACK)
@@ -359,7 +378,8 @@ class Actors:
     async def _run_step(self, name: str, delivery: AsyncDelivery, skipped: int) -> None:
         """Store one of the steps that the delivery lacks, after skipping the first `skipped` of them."""
         stored = {step.name for step in delivery.task.steps}
-        missing = (step for number in itertools.count() if (step := f"step {number}") not in stored)
+        names = (f"step {number}" for number in itertools.count())
+        missing = (step for step in names if step not in stored)
         step = next(itertools.islice(missing, skipped, None))
         await self._send_lease_request(name, delivery, LeaseAction.EXTEND, LEASE, step=step)
 
@@ -418,14 +438,18 @@ class _UnaryDelivery(AsyncDelivery):
     def __init__(
         self, client: AsyncClient, held: set[int], task: Task, token: int, received_s: float
     ) -> None:
-        self._client, self._held = client, held
-        self.task, self.token, self._received_s = task, token, received_s
+        self._client = client
+        self._held = held
+        self.task = task
+        self.token = token
+        self._received_s = received_s
 
-    async def extend(self, lease: timedelta | None = None) -> Told:
+    async def extend(self, lease: timedelta | float | None = None) -> Told:
+        assert not isinstance(lease, float | int), "the actors pass only a timedelta"
         return await self._extend((lease or LEASE) // timedelta(milliseconds=1))
 
     async def report_progress(self, progress: object) -> Told:
-        return await self._extend(LEASE // timedelta(milliseconds=1), str(progress))
+        return await self._extend(LEASE // timedelta(milliseconds=1), progress=str(progress))
 
     async def store_step(self, name: str, value: str = "") -> Told:
         lease_ms = LEASE // timedelta(milliseconds=1)
@@ -435,14 +459,15 @@ class _UnaryDelivery(AsyncDelivery):
             return Told.STALE
         return Told.DONE if settlement.step == name else Told.UNKNOWN
 
-    async def _extend(self, lease_ms: int, progress: str | None = None) -> Told:
-        extension = pb.Extension(lease_token=self.token, lease_ms=lease_ms, progress=progress)
+    async def _extend(self, lease_ms: int, **reported: Any) -> Told:
+        extension = pb.Extension(lease_token=self.token, lease_ms=lease_ms, **reported)
         return Told.DONE if await self._send(extensions=[extension]) else Told.STALE
 
     async def _settle(self, message: pb.Ack | pb.Nack) -> Told:
         is_ack = isinstance(message, pb.Ack)
         if self.outbox is None:
-            is_done = await self._send(**{"acks" if is_ack else "nacks": [message]})
+            field = "acks" if is_ack else "nacks"
+            is_done = await self._send(**{field: [message]})
         else:
             sent: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             self.outbox.append((message, sent))
@@ -456,7 +481,7 @@ class _UnaryDelivery(AsyncDelivery):
     async def _send(self, **fields: object) -> bool:
         return (await self._call(**fields)).status == 0
 
-    async def _call(self, **fields: object) -> pb.Settlement:
+    async def _call(self, **fields: Any) -> pb.Settlement:
         request = pb.SettleRequest(namespaces=[self.task.namespace], **fields)
         response = await self._client._connection.call(
             Rpc.SETTLE, request, pb.SettleResponse, _CLIENT_TIMEOUT_S

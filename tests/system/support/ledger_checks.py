@@ -69,6 +69,7 @@ from tests.system.support.ledger import (
     NEVER_US,
     OCCURRENCE_US,
     RETAINED_STATES,
+    Canceled,
     Created,
     Delivered,
     Ending,
@@ -336,7 +337,8 @@ class _Ledger:
                         f"I6: {task_id} was leased to {later.consumer} ({later.token})"
                         f" while {former.consumer} held it ({former.token})"
                     )
-            final, last = self._one_peer.get(task_id), deliveries[-1]
+            final = self._one_peer.get(task_id)
+            last = deliveries[-1]
             if final is None or final.request_id != last.request_id:
                 continue
             if final.attempts < self._count_attempts(last):
@@ -432,7 +434,8 @@ class _Ledger:
                         yield from self._end_without_reason(step.kind, step.at_us, step.detail, delivery)
                     leased = None
                 if step.kind in {"acked", "dead", "canceled", "expired"}:
-                    over, leased = step.kind, None
+                    over = step.kind
+                    leased = None
             for lease in delivered.keys() - recorded:
                 yield f"I6: {task_id}: delivery {delivered[lease].token} (attempt {lease[0]}) is not recorded"
 
@@ -441,7 +444,8 @@ class _Ledger:
 
         A delivery shows that time with the current clock offset, which a new leader may have just changed.
         """
-        limits, leased_us = self._limits, delivery.leased_us
+        limits = self._limits
+        leased_us = delivery.leased_us
         if not self._history.had_fault(leased_us, delivery.received_us, limits.aftermath_us):
             return leased_us
         times_us = [
@@ -611,7 +615,8 @@ class _Ledger:
         for key, tasks in by_key.items():
             # The most recently created task holds the key.
             for former, later in pairwise(sorted(tasks, key=lambda one: one.steps[0].at_us)):
-                created_us, applied_us = later.steps[0].at_us, self._applied_by_us(later)
+                created_us = later.steps[0].at_us
+                applied_us = self._applied_by_us(later)
                 is_replacement = self._replaces(later, former)
                 if former.finished_us > max(created_us + slack_us, applied_us) and not is_replacement:
                     yield f"I11: {later.task_id} was created while {former.task_id} held {key}"
@@ -726,7 +731,8 @@ class _Ledger:
             if delivery.progress not in allowed:
                 yield f"I15: lease {delivery.token} has the progress {delivery.progress!r}, not {allowed}"
         for final in self._one_peer.values():
-            if final.progress not in (allowed := self._list_possible_progress(final, NEVER_US)):
+            allowed = self._list_possible_progress(final, NEVER_US)
+            if final.progress not in allowed:
                 yield f"I15: {final.task_id} has the progress {final.progress!r}, not {allowed}"
 
     def _list_possible_progress(self, task: Delivered | Final, before_token: int) -> list[str]:
@@ -755,7 +761,8 @@ class _Ledger:
             for position, delivery in enumerate(deliveries):
                 later = deliveries[position + 1 :]
                 # A replacement has another request ID, and starts without steps.
-                views = [one for one in (*later, *final) if one.request_id == delivery.request_id]
+                later_views: list[Delivered | Final] = [*later, *final]
+                views = [one for one in later_views if one.request_id == delivery.request_id]
                 for view in views:
                     if not delivery.stored_steps.items() <= view.stored_steps.items():
                         yield f"I17: {task_id} lost or changed a step after lease {delivery.token}"
@@ -792,7 +799,8 @@ class _Ledger:
             for task in self._history.finishes:
                 is_stored = task.task_id in task_ids
                 if is_stored != (task.state == RETAINED_STATES[task.namespace]):
-                    yield f"I16: {peer} {'retained' if is_stored else 'deleted'} {task}"
+                    fate = "retained" if is_stored else "deleted"
+                    yield f"I16: {peer} {fate} {task}"
 
     def _has_freed_slot(self, former: Delivered, later: Delivered) -> bool:
         """Return True if the lease of `former` could have ended before the delivery `later` started.
@@ -800,7 +808,7 @@ class _Ledger:
         The two deliveries may belong to different tasks.
         """
         at_us = later.leased_us + self._limits.skew_us + self._limits.behind_us
-        ends = [
+        ends: list[LeaseRequest | Canceled] = [
             lease_request
             for lease_request in self._lease_requests[former.token]
             if lease_request.action in _ENDS

@@ -42,7 +42,7 @@ from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
 from tests.tasks.audit import audit
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.check import DIFFERENT, EQUAL, check
-from z4sql.client import AsyncClient
+from z4sql.client import AsyncClient, TaskState
 from z4sql.model import Task
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -227,7 +227,8 @@ async def run(
             actors.consuming = False
             await _wait_until_none(client, "ledger", ["scheduled", "leased"])
             for namespace, state in RETAINED_STATES.items():
-                await _wait_until_none(client, namespace, list({"done", "dead"} - {state}))
+                deleted_state: TaskState = "dead" if state == "done" else "done"
+                await _wait_until_none(client, namespace, [deleted_state])
             actors.finishing = False
             await asyncio.wait_for(asyncio.gather(*loose), PATIENCE_S)
         finally:
@@ -241,7 +242,8 @@ async def _configure_timeouts(client: AsyncClient, history: History) -> None:
     """Set the attempt timeout, and create the namespaces that test retention and skipped occurrences."""
     history.timeout_us = 2_200_000
     await client.namespaces.set("ledger", attempt_timeout=timedelta(microseconds=history.timeout_us))
-    short, long = timedelta(seconds=1), timedelta(days=1)
+    short = timedelta(seconds=1)
+    long = timedelta(days=1)
     await client.namespaces.set("retains_dead", retention=short, dead_retention=long)
     await client.namespaces.set("retains_done", retention=long, dead_retention=short)
     schedule = await client.schedules.set(
@@ -260,7 +262,7 @@ def _inject_fault(cluster: FaultyCluster, name: str, history: History) -> None:
     fault.ended_us = now_us()
 
 
-async def _wait_until_none(client: AsyncClient, namespace: str, states: Sequence[str]) -> None:
+async def _wait_until_none(client: AsyncClient, namespace: str, states: Sequence[TaskState]) -> None:
     """Wait up to `PATIENCE_S` until the namespace has no tasks in `states`."""
     until_s = time.monotonic() + PATIENCE_S
     while time.monotonic() < until_s:
@@ -276,12 +278,17 @@ def ending(cluster: FaultyCluster) -> Ending:
     ended_us = now_us()
     verdict = check(cluster.members[0].service_address, PATIENCE_S)
     # If any peer could not be compared, no hashes are reported.
-    hashes = {name: name if verdict == DIFFERENT else "equal" for name in names}
+    if verdict == DIFFERENT:
+        hashes = {name: name for name in names}
+    elif verdict == EQUAL:
+        hashes = dict.fromkeys(names, "equal")
+    else:
+        hashes = {}
     found = Ending(
         ended_us=ended_us,
         tasks={peer.name: list(_tasks(peer, "ledger")) for peer in cluster.members},
         counts={peer.name: _counts(peer) for peer in cluster.members},
-        hashes=hashes if verdict in (EQUAL, DIFFERENT) else {},
+        hashes=hashes,
         audits={},
         occurrences={
             peer.name: [task.due_us for task in _tasks(peer, _SCHEDULED)] for peer in cluster.members
@@ -423,7 +430,9 @@ def judge(
 
 
 def main(actions: list[str]) -> None:
-    seed, names, directory = int(actions[0]), actions[1].split(","), Path(actions[2])
+    seed = int(actions[0])
+    names = actions[1].split(",")
+    directory = Path(actions[2])
     with NetworkCluster(directory) as cluster:
         cluster.heal()
         cluster.form()

@@ -37,12 +37,20 @@ class LoadBalancer(ThreadingTCPServer):
         with suppress(OSError), socket.create_connection(("127.0.0.1", next(self.ports))) as peer:
             for side in (request, peer):
                 side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while data := (source := select.select([request, peer], [], [])[0][0]).recv(1 << 16):
+            while True:
+                readable, _, _ = select.select([request, peer], [], [])
+                source = readable[0]
+                data = source.recv(1 << 16)
+                if not data:
+                    return
+
                 if source is peer and self.hides_addresses:
                     data = data.replace(b"127.0.0.1:", f"{HIDDEN_HOST}:".encode())
-                (request if source is peer else peer).sendall(data)
+                destination = request if source is peer else peer
+                destination.sendall(data)
 
     def disconnect_all(self) -> None:
+        """Close the connections of all clients."""
         while self.connections:
             with suppress(OSError):
                 self.connections.pop().shutdown(socket.SHUT_RDWR)

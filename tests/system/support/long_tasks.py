@@ -20,7 +20,8 @@ LEASE_S = 600
 
 def call(peer: FaultyPeer, method: str, **fields: object) -> Any:
     """Make a call of the JSON API, and return its response."""
-    url, headers = f"http://{peer.service_address}/z4.Queue/{method}", {"content-type": "application/json"}
+    url = f"http://{peer.service_address}/z4.Queue/{method}"
+    headers = {"content-type": "application/json"}
     with urlopen(Request(url, json.dumps(fields).encode(), headers), timeout=HANG_TIMEOUT_S) as response:
         return json.load(response)
 

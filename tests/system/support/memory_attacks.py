@@ -54,7 +54,9 @@ def _on_streams(build: Callable[[int], bytes], count: int = STREAMS) -> bytes:
 
 def watch_health(repeats: int, *fields: tuple[bytes, bytes], count: int = STREAMS) -> bytes:
     """Return a connection's frames for `count` health watches that each repeat a header field."""
-    headers = request(WATCH, *fields) + (repeated_field(repeats) if repeats else b"")
+    headers = request(WATCH, *fields)
+    if repeats:
+        headers += repeated_field(repeats)
 
     def watch(stream: int) -> bytes:
         return frame(HEADERS, END_HEADERS, stream, headers) + frame(DATA, END_STREAM, stream, message(b""))
@@ -91,15 +93,18 @@ def _leave_requests_open() -> bytes:
     # After the first request, HPACK's static table and one dynamic entry encode each in four bytes.
     first = b"\x83\x86\x84\x41\x01a"
     following = b"\x83\x86\x84\xbe"
-    return OPENING + _on_streams(
-        lambda stream: frame(HEADERS, END_HEADERS, stream, first if stream == 1 else following), 2_000
-    )
+
+    def open_request(stream: int) -> bytes:
+        headers = first if stream == 1 else following
+        return frame(HEADERS, END_HEADERS, stream, headers)
+
+    return OPENING + _on_streams(open_request, 2_000)
 
 
 def _log_in_to_sql() -> bytes:
     """Return a login with a wrong password, which the server delays, and data that waits behind it."""
     login = _sql_login_prefix() + b"user\0\x14" + b"p" * 20
-    return packets.frame(login, 2).data + _FILLER
+    return bytes(packets.frame(login, 2).data) + _FILLER
 
 
 def _sql_login_prefix() -> bytes:
@@ -189,9 +194,8 @@ class Attacker:
         if not attack.data.endswith(repeated_field(1_000)):
             writer.write(frame(PING, 0, 0, bytes(8)))
         while True:
-            head = await reader.readexactly(9)
-            payload = await reader.readexactly(int.from_bytes(head[:3]))
-            kind, flags = head[3], head[4]
+            length, kind, flags, _stream = struct.unpack("!3sBBI", await reader.readexactly(9))
+            payload = await reader.readexactly(int.from_bytes(length))
             if kind == PING and flags & ACK:
                 self.is_done.set()
             elif kind == PING:

@@ -53,7 +53,8 @@ class NetworkPeer(FaultyPeer):
         pid = self.pid or 0
         own = namespace_of(None)
         wait_for(lambda: namespace_of(pid) not in (own, "") or None, "a namespace")
-        inside, outside = f"in{self.number}", f"out{self.number}"
+        inside = f"in{self.number}"
+        outside = f"out{self.number}"
         subprocess.run(["ip", "link", "delete", outside], capture_output=True, check=False)
         _run("ip", "link", "add", outside, "type", "veth", "peer", "name", inside, "netns", str(pid))
         _run("ip", "link", "set", outside, "master", "bridge", "up")
@@ -102,6 +103,7 @@ class NetworkCluster(FaultyCluster):
         self.cut(*((one, other) for other in others), *((other, one) for other in others))
 
     def heal(self) -> None:
+        """Restore all links between the peers."""
         self.cut()
 
 

@@ -15,7 +15,7 @@ from grpc import StatusCode
 
 from tests.system.support.acknowledged import Ledger, Writer, task_of
 from tests.system.support.network import NetworkCluster
-from tests.system.support.peers import FaultyPeer, info_of
+from tests.system.support.peers import FaultyPeer, info_of, read_leader_name
 from tests.waiting import wait_for
 
 REJECTION_S = 2.0
@@ -43,7 +43,7 @@ def symmetric(cluster: NetworkCluster, ledger: Ledger) -> None:
         writer.wait_acknowledged(20)
         cluster.heal()
         new = cluster.leader(majority)
-        wait_for(lambda: (info := info_of(old)) and info.leader_id == new.name, "the old leader follows")
+        wait_for(lambda: read_leader_name(old) == new.name, "the old leader follows")
         writer.wait_acknowledged(20)
 
 
@@ -58,7 +58,7 @@ def follower_apart(cluster: NetworkCluster, ledger: Ledger) -> None:
         assert_rejected(apart, ledger)
         cluster.heal()
         writer.wait_acknowledged(20)
-        wait_for(lambda: (info := info_of(apart)) and info.leader_id == leader.name, "it follows again")
+        wait_for(lambda: read_leader_name(apart) == leader.name, "it follows again")
     assert term_of(leader) == before
 
 

@@ -56,9 +56,13 @@ class FaultyPeer(PeerProcess):
 
     def send_signal(self, number: signal.Signals) -> None:
         """Send the signal `number` to the server process itself, because strace would not pass it on."""
-        if self.is_running():
-            for pid in children_of(self.pid or 0) if self.prefix else [self.pid or 0]:
-                os.kill(pid, number)
+        if not self.is_running():
+            return
+
+        own_pid = self.pid or 0
+        server_pids = children_of(own_pid) if self.prefix else [own_pid]
+        for pid in server_pids:
+            os.kill(pid, number)
 
     @property
     def server_pid(self) -> int:
@@ -69,6 +73,7 @@ class FaultyPeer(PeerProcess):
         return wait_for(lambda: next(iter(children_of(self.pid or 0)), None), "a traced server")
 
     def log_text(self) -> str:
+        """Return everything that the peer has logged, across restarts."""
         return self.log.read_text(errors="replace") if self.log.exists() else ""
 
     def wait_ended(self) -> int:
@@ -110,7 +115,7 @@ class FaultyCluster(LocalCluster):
         targets = list(among or self.members)
 
         def agreed() -> FaultyPeer | None:
-            named = {info.leader_id if (info := info_of(peer)) else "" for peer in targets}
+            named = {read_leader_name(peer) for peer in targets}
             return next((peer for peer in targets if named == {peer.name}), None)
 
         return wait_for(agreed, f"a leader among {[peer.name for peer in targets]}")
@@ -136,6 +141,7 @@ class FaultyCluster(LocalCluster):
         return self.restored_clock_offset + timedelta(seconds=sum(steps_s))
 
     def others(self, *apart: FaultyPeer) -> list[FaultyPeer]:
+        """Return all peers except those in `apart`."""
         return [peer for peer in self.members if peer not in apart]
 
 
@@ -148,6 +154,12 @@ def info_of(peer: PeerProcess) -> pb.ClusterInfo | None:
             )
         except grpc.RpcError:
             return None
+
+
+def read_leader_name(peer: PeerProcess) -> str:
+    """Return the leader that the peer reports, or an empty string if it knows none or is unreachable."""
+    info = info_of(peer)
+    return "" if info is None else info.leader_id
 
 
 def readiness(peer: PeerProcess) -> str:
@@ -171,6 +183,7 @@ def namespace_of(pid: int | None) -> str:
 
 
 def children_of(pid: int) -> list[int]:
+    """Return the IDs of the child processes of `pid`, or an empty list if it has exited."""
     path = Path(f"/proc/{pid}/task/{pid}/children")
     return [int(one) for one in path.read_text().split()] if path.exists() else []
 
@@ -197,7 +210,9 @@ def strace(*injected: str, path: Path | None = None) -> list[str]:
     words = ["strace", "-f", "-qq", "-o", "/dev/null", "-e", f"trace={','.join(calls)}"]
     for one in injected:
         words += ["-e", f"inject={one}"]
-    return [*words, *(["-P", str(path)] if path is not None else [])]
+    if path is not None:
+        words += ["-P", str(path)]
+    return words
 
 
 def _is_traced(pid: int) -> bool:

@@ -68,4 +68,5 @@ def imitate_release(directory: Path, *, oldest: int, newest: int) -> Path:
 
 def versions_of(cluster: FaultyCluster) -> set[int]:
     """Return the cluster versions that the peers report. An unreachable peer counts as 0."""
-    return {info.cluster_version if (info := info_of(peer)) else 0 for peer in cluster.members}
+    infos = [info_of(peer) for peer in cluster.members]
+    return {info.cluster_version if info else 0 for info in infos}

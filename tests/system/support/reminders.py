@@ -39,12 +39,14 @@ class Reminders:
         self._expected: dict[str, set[_Row]] = {customer: set() for customer in _CUSTOMERS}
         """The rows that each customer's search must return, once the due tasks have run."""
         self._runs: list[tuple[str, datetime]] = []
-        self._producing, self._stopped = threading.Lock(), threading.Event()
+        self._producing = threading.Lock()
+        self._stopped = threading.Event()
         self._pool = ThreadPoolExecutor(2)
 
     def __enter__(self) -> Self:
         self._client.namespaces.set(_NAMESPACE, max_attempts=100, max_backoff=timedelta(seconds=1))
-        self._working, self._producer = self._pool.submit(self._worker.run), self._pool.submit(self._produce)
+        self._working = self._pool.submit(self._worker.run)
+        self._producer = self._pool.submit(self._produce)
         return self
 
     def __exit__(self, *_error: object) -> None:
@@ -82,7 +84,8 @@ class Reminders:
             for customer, expected in self._expected.items():
                 tasks = client.list(_NAMESPACE, metadata={"customer": customer}, linearizable=True)
                 assert sorted((one.id, one.state, one.deliver_at) for one in tasks) == sorted(expected)
-                for sql in (_KEYWORD_SEARCH, _TABLE_SEARCH) if has_search_table else (_KEYWORD_SEARCH,):
+                searches = [_KEYWORD_SEARCH, _TABLE_SEARCH] if has_search_table else [_KEYWORD_SEARCH]
+                for sql in searches:
                     cursor.execute(sql, [customer])
                     rows = [(task_id, state, due.replace(tzinfo=UTC)) for task_id, state, due in cursor]
                     assert sorted(rows) == sorted(expected), (peer.name, sql)
@@ -110,7 +113,8 @@ class Reminders:
             with self._producing:
                 due = datetime.now(UTC) + _DAY
                 task_id = self._client.create(_NAMESPACE, deliver_at=due, metadata={"customer": customer})
-                due = datetime.now(UTC) + (timedelta(seconds=1) if state == "done" else 2 * _DAY)
+                delay = timedelta(seconds=1) if state == "done" else 2 * _DAY
+                due = datetime.now(UTC) + delay
                 self._client.reschedule(_NAMESPACE, task_id, due)
                 if state == "canceled":
                     self._client.cancel(_NAMESPACE, task_id)

@@ -114,7 +114,7 @@ class Retries:
 
     def _repeat(self, address: str, send: Send, rpc: Rpc, request: Request) -> None:
         is_batch = rpc in (Rpc.CREATE_TASKS, Rpc.CREATE_TASKS_STREAM)
-        message = request
+        message: Request | pb.PushTaskRequest = request
         if is_batch and isinstance(request, pb.CreateTaskRequest):
             message = pb.CreateTasksRequest(request_id=uuid.uuid4().hex, tasks=[request])
         elif rpc in (Rpc.PUSH, Rpc.PUSH_STREAM):
@@ -123,9 +123,11 @@ class Retries:
             )
         deadline_s = time.monotonic() + HANG_TIMEOUT_S
         while time.monotonic() < deadline_s:
-            if (response := send(address, rpc, message)) is not None:
+            response = send(address, rpc, message)
+            if response is not None:
                 result = response.results[0] if is_batch else response
-                if task_id := result.task_id if is_batch else result.task.id:
+                task_id = result.task_id if is_batch else result.task.id
+                if task_id:
                     assert self._task_ids.setdefault(request.request_id, task_id) == task_id, (rpc, request)
                     return
                 assert result.status in _TEMPORARY, result

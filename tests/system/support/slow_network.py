@@ -25,7 +25,8 @@ from z4sql.cli import z4t
 from z4sql.client import Client, Tls
 
 DELAY_S = 0.2
-_LOCAL, _DISTANT = "10.78.0.1", "10.78.0.2"
+_LOCAL = "10.78.0.1"
+_DISTANT = "10.78.0.2"
 _TUNSETIFF = 0x400454CA
 _IFF_TUN_NO_PI = 0x1001
 
@@ -118,7 +119,9 @@ def run(cluster: DistantCluster) -> None:
                 delivery.ack("finished")
         task = client.get("work", task_id, linearizable=True)
         assert (task.state, task.attempts) == ("done", 1), task
-        assert client.keys.get("mode").value == b"slow"
+        mode = client.keys.get("mode")
+        assert mode is not None
+        assert mode.value == b"slow"
     report("restart the old leader")
     first.start()
     cluster.wait_ready()
@@ -131,7 +134,8 @@ def run(cluster: DistantCluster) -> None:
     assert cluster.run_z4t(first, "remove_node", third.name) == 0
     for peer in cluster.members:
         log = peer.log_text()
-        assert "clock_quorum_timed_out" not in log and "peer_clock_differs" not in log
+        assert "clock_quorum_timed_out" not in log
+        assert "peer_clock_differs" not in log
     report("finished")
 
 

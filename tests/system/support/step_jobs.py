@@ -31,6 +31,7 @@ class Event(NamedTuple):
 
 def record(kind: str, name: str = "", value: float | None = None) -> float:
     task = current_attempt().task
+    assert task.last_attempt_at is not None
     event = Event(kind, name, task.id, task.last_attempt_at.timestamp(), WORKER, value, time.time())
     with Path("history").open("a") as file:
         file.write(f"{json.dumps(event)}\n")

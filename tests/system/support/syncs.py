@@ -21,7 +21,8 @@ def build_library(name: str) -> Path:
     """Compile the C file `name` of this directory once per test session, and return the shared library."""
     directory = Path(tempfile.mkdtemp(prefix="z4syncs-"))
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
-    built, source = directory / f"{name}.so", Path(__file__).with_name(f"{name}.c")
+    built = directory / f"{name}.so"
+    source = Path(__file__).with_name(f"{name}.c")
     words = ["gcc", "-O1", "-Wall", "-Werror", "-shared", "-fPIC", "-o", str(built), str(source), "-ldl"]
     subprocess.run([*words, "-lpthread"], check=True, timeout=HANG_TIMEOUT_S)
     return built

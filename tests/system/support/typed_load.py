@@ -57,10 +57,11 @@ class TypedLoad(ExitStack):
         self.enter_context(self._app.client)
 
     def start(self, release: str, *roles: str) -> None:
+        """Start a process of `release` for each of the `roles`."""
         source = ROOT if release == RELEASE else source_of(release, self._directory)
         path = f"{source}:{Path(orders_app.__file__).parent}"
         for role in roles:
-            self._processes[release, role] = process = subprocess.Popen(
+            process = subprocess.Popen(
                 [sys.executable, "-m", *_ARGUMENTS[role]],
                 cwd=self._directory,
                 env=os.environ | {"PYTHONPATH": path, "Z4_ENDPOINT": ",".join(self._addresses)},
@@ -68,6 +69,7 @@ class TypedLoad(ExitStack):
                 stdout=subprocess.PIPE,
                 start_new_session=True,
             )
+            self._processes[release, role] = process
             self.callback(kill_session, self.enter_context(process))
 
     def stop(self, release: str, role: str) -> list[str]:
@@ -81,13 +83,18 @@ class TypedLoad(ExitStack):
 
     def wait_for_sleepers(self) -> list[Task]:
         """Return one task of each function that has stored a step and sleeps for a day."""
-        list_calls = lambda: [call for call in self._read_calls() if call.sleep_s == DAY_S]  # noqa: E731
+
+        def list_calls() -> list[Call]:
+            return [call for call in self._read_calls() if call.sleep_s == DAY_S]
+
         self._wait(lambda: len(list_calls()) >= len(NAMESPACES), "a long task of each function")
         return [self._wait_for_sleep(call) for call in list_calls()[: len(NAMESPACES)]]
 
     def wait_for_handovers(self) -> None:
         """Wait until the worker of each release has resumed a further task after a step of the other."""
-        start, expected = len(read(path := self._directory / "steps")), {(LAST, RELEASE), (RELEASE, LAST)}
+        path = self._directory / "steps"
+        start = len(read(path))
+        expected = {(LAST, RELEASE), (RELEASE, LAST)}
         self._wait(lambda: expected <= {tuple(line[2:4]) for line in read(path)[start:]}, "both handovers")
 
     def finish(self) -> None:
@@ -97,7 +104,9 @@ class TypedLoad(ExitStack):
         calls = self._read_calls()
         for call in calls:
             if call.sleep_s == DAY_S:
-                assert self._wait_for_sleep(call).next_attempt_at.timestamp() > call.started_s + DAY_S
+                wakes_at = self._wait_for_sleep(call).next_attempt_at
+                assert wakes_at is not None
+                assert wakes_at.timestamp() > call.started_s + DAY_S
                 self._client.run_now(call.namespace, call.id)
         results = {
             call.id: self._app.functions[call.namespace].get_handle(call.id).wait(HANG_TIMEOUT_S)
@@ -115,8 +124,10 @@ class TypedLoad(ExitStack):
         self.stop(RELEASE, "worker")
 
     def _check(self, call: Call, stamps: list[orders_app.Stamp], old_result: str) -> None:
-        task, earliest_s = self._get(call), call.started_s
-        waits_s = orders_app.DELAY_S, 0 if call.sleep_s == DAY_S else call.sleep_s, orders_app.PAUSE_S
+        task = self._get(call)
+        earliest_s = call.started_s
+        sleep_s = 0 if call.sleep_s == DAY_S else call.sleep_s
+        waits_s = (orders_app.DELAY_S, sleep_s, orders_app.PAUSE_S)
         for stamp, wait_s in zip(stamps, waits_s, strict=True):
             assert describe((stamp.order, stamp.card)) == describe((build_order(call.number), CARD))
             assert stamp.at_s >= earliest_s + wait_s, task
@@ -128,6 +139,7 @@ class TypedLoad(ExitStack):
         assert old_result == describe(stamps), task
 
     def wait_for_scheduled_run(self, release: str) -> None:
+        """Wait until a worker of `release` has run a task of the schedule."""
         function = self._app.functions["orders.report"]
 
         def list_releases() -> set[str]:
@@ -145,7 +157,8 @@ class TypedLoad(ExitStack):
 
     def _wait_for_sleep(self, call: Call) -> Task:
         self._wait(lambda: any(step.wake_at for step in self._get(call).steps), f"{call} to sleep")
-        assert (task := self._get(call)).last_step.startswith("sleep 0"), task
+        task = self._get(call)
+        assert task.last_step.startswith("sleep 0"), task
         return task
 
     def _wait(self, is_met: Callable[[], bool], description: str) -> None:

@@ -30,7 +30,9 @@ KEYS = {"key": b"k" * 32}
 
 @pytest.mark.system
 async def test_hook_runs_once_for_each_cause_and_for_no_other_ending(cluster: TestCluster) -> None:
-    app, client, seen = App("causes", cluster.address), cluster.client, []
+    app = App("causes", cluster.address)
+    client = cluster.client
+    seen = []
 
     async def record(dead: DeadTask) -> object:
         with suppress(TypeError):
@@ -42,31 +44,43 @@ async def test_hook_runs_once_for_each_cause_and_for_no_other_ending(cluster: Te
     async def act(cause: str, day: date = DAY) -> str:
         if cause == "timeout":
             await asyncio.Event().wait()
+        if cause == "dead":
+            raise Dead("refused")
         if cause != "success":
-            raise Dead("refused") if cause == "dead" else OSError("broken")
+            raise OSError("broken")
         return cause
 
     client.namespaces.set(act.namespace, max_snoozes=1)
     causes = {"exception": "broken", "dead": "refused"}
     expected = {act.enqueue(cause, DAY).id: error for cause, error in causes.items()}
+
     unreadable = act.using(delay=3_600).enqueue("success")
     client.update(act.namespace, unreadable.id, payload=b"[]")
     client.run_now(act.namespace, unreadable.id)
     expected[unreadable.id] = "compatible worker"
+
+    # These two endings must not run the hook.
     act.using(delay=3_600).enqueue("canceled").cancel()
     done = act.enqueue("success")
+
     # Neither of these tasks comes from a producer that knows about the hook.
-    expected[client.create(act.namespace, payload=b'{"cause": "dead"}')] = "refused"
+    plain_id = client.create(act.namespace, payload=b'{"cause": "dead"}')
+    expected[plain_id] = "refused"
     client.schedules.set(act.namespace, name="customer", cron="0 0 1 1 *", payload=b'{"cause": "dead"}')
-    expected[client.schedules.run_now(act.namespace, name="customer")] = "refused"
+    scheduled_id = client.schedules.run_now(act.namespace, name="customer")
+    expected[scheduled_id] = "refused"
+
     async with working(app), working(app):
         await until(lambda: len(seen) >= len(expected))
         await done.wait_async(HANG_TIMEOUT_S)
+
         # The hook of this task follows those of all tasks that have finished before it.
         client.namespaces.set(act.namespace, attempt_timeout=0.2)
-        expected[last := act.enqueue("timeout").id] = "timed out"
+        last = act.enqueue("timeout").id
+        expected[last] = "timed out"
         await until(lambda: last in dict(seen))
         await until(lambda: {task.state for task in client.list("causes.act.on_dead")} == {"done"})
+
     assert sorted(task_id for task_id, _ in seen) == sorted(expected)
     assert all(expected[task_id] in error for task_id, error in seen), seen
     app.client.close()

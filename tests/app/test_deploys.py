@@ -202,7 +202,8 @@ old_in_child.task(name="greet", process=True)(greet_old)
 async def test_old_worker_leaves_tasks_for_a_new_one_until_the_limit(
     cluster: TestCluster, caplog: pytest.LogCaptureFixture, process: bool
 ) -> None:
-    old, new = App(f"shop{process}", cluster.address), App(f"shop{process}", cluster.address)
+    old = App(f"shop{process}", cluster.address)
+    new = App(f"shop{process}", cluster.address)
 
     old.task(name="greet", max_attempts=1, process=process)(greet_old)
 
@@ -211,14 +212,20 @@ async def test_old_worker_leaves_tasks_for_a_new_one_until_the_limit(
         return "new"
 
     handles = [greet.enqueue({"x": 1}, language="de"), greet.enqueue(NEWER), greet.enqueue()]
-    async with working(old, f"{__name__}:old_in_child" * process):
+    import_path = f"{__name__}:old_in_child" if process else ""
+    async with working(old, import_path):
         for handle, cause in zip(handles, ("'language'", "'new'", "'user'"), strict=True):
             events = await until(lambda: [item for item in handle.get().events if item.kind == "snoozed"])  # noqa: B023
             assert cause in events[0].detail
-        assert process or await until(lambda: "task_incompatible" in caplog.text)
+        if not process:
+            await until(lambda: "task_incompatible" in caplog.text)
+
     async with working(new):
         for handle in handles:
-            assert (await handle.wait_async(PATIENCE), handle.get().attempts) == ("new", 1)
+            assert await handle.wait_async(PATIENCE) == "new"
+            assert handle.get().attempts == 1
+
+        # A task that no worker understands fails when it reaches the limit.
         cluster.client.namespaces.set(greet.namespace, max_snoozes=1)
         unknown_format = greet.get_handle(cluster.client.create(greet.namespace, payload=b"\x80\x05"))
         with pytest.raises(TaskFailed, match="max_snoozes.*compatible worker"):

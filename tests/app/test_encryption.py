@@ -288,12 +288,15 @@ def test_logged_failure_has_classes_and_frames_and_is_the_same_for_every_secret(
 
 
 def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
-    public, log = secrets.token_hex(12), tmp_path / "worker.log"
+    public = secrets.token_hex(12)
+    log = tmp_path / "worker.log"
     card = payments.Card(number=SecretStr(MARK[:48]), holder=f"{MARK[48:]}\n'é\"")
     with LocalCluster(tmp_path / "peers", free_ports(1)) as cluster:
         cluster.start_joining()
         ports = cluster.peers[0].ports
         address = f"127.0.0.1:{ports.service}"
+
+        # A repeated request is recognized even after a rotation of the keys.
         app = payments.build_app(payments.KEYS, address)
         rotated = payments.build_app(dict(reversed(payments.KEYS.items())), address)
         handles = [one.using(request_id="once").enqueue(public, card) for one in app.functions.values()]
@@ -316,6 +319,7 @@ def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
                     assert handle.get().failures[0].error == (
                         f"ValueError: {OMITTED_TEXT} (in step 'charge {public}')"
                     )
+
                 (tmp_path / "accept").touch()
                 for handle in handles:
                     app.client.redrive(handle.namespace, handle.id)
@@ -335,6 +339,7 @@ def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
         wait_for(lambda: handles[-1].id in query("tasks", searched), "the tasks in SQL")
         assert z4t.main(["--endpoint", address, "backup", str(tmp_path / "backup")]) == 0
         assert z4.main(["archive", "--endpoint", address, "--to", str(tmp_path / "archive"), "--once"]) == 0
+
         failures = [failure for handle in handles for failure in handle.get().failures]
         assert not any(failure.log for failure in failures)
         places = {
@@ -351,6 +356,7 @@ def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
     places["files and peer log"] = [
         path.read_bytes() for path in (tmp_path / "peers").rglob("*") if path.is_file()
     ]
+
     # The public argument shows that each search could find a plaintext. The step and result are reversed.
     found = {
         name: (contains(content, public), contains(content, MARK + MARK[::-1]))

@@ -80,13 +80,17 @@ pytestmark = pytest.mark.system
 @given(data=st.data(), is_doubtful=st.booleans(), encrypts=st.booleans())
 def test_receiver_gets_an_equal_value_or_none(data: st.DataObject, is_doubtful: bool, encrypts: bool) -> None:
     annotation, values = data.draw(draw_types(is_doubtful))
-    expected = snapshot(value := data.draw(values))
+    value = data.draw(values)
+    expected = snapshot(value)
+
     for use in USES:
         seen: list[Any] = []
-        with suppress(*REJECTIONS if is_doubtful or use == "progress" else ()):
+        allowed_errors = REJECTIONS if is_doubtful or use == "progress" else ()
+        with suppress(*allowed_errors):
             transfer(use, annotation, value, seen, encrypts=encrypts)
             assert seen
         assert snapshot(value) == expected
+
         for received in seen:
             # An enum member may arrive as its string or number, and a named tuple as a tuple.
             is_converted = is_doubtful and any(name in repr(value) for name in ("Color", "Level", "Span"))

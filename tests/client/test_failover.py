@@ -56,7 +56,8 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
     The worker finishes without waiting for the five-minute leases to expire. A schedule that runs every
     second neither skips nor duplicates an occurrence.
     """
-    namespace, count = f"failover-{mode}", 3_000
+    namespace = f"failover-{mode}"
+    count = 3_000
     calls: Counter[str] = Counter()
     worker = Worker(addresses(cluster), name="worker")
 
@@ -70,20 +71,27 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
         ids = client.create_many([NewTask(namespace) for _ in range(count)])
         lost = leader(cluster)
         ticks = client.schedules.set(f"ticks-{mode}", every=timedelta(seconds=1), overlap="all")
+
         thread.start()
         try:
             wait_for(lambda: len(calls) >= count // 4, "a quarter of the handlers to start")
-            lost.kill() if mode == "kill" else lost.stop()
+            if mode == "kill":
+                lost.kill()
+            else:
+                lost.stop()
             wait_for(lambda: not list(client.list(namespace, states=["scheduled", "leased"])), "all tasks")
         finally:
             worker.stop()
             thread.join(HANG_TIMEOUT_S)
+
         assert not thread.is_alive(), "the worker did not stop"
         assert {task.state for task in client.list(namespace, linearizable=True)} == {"done"}
+
         wait_for(lambda: len(list(client.list(ticks.namespace))) >= 2, "two tasks of the schedule")
         times = [task.deliver_at for task in client.list(ticks.namespace, linearizable=True)]
         assert times == [ticks.next_times[0] + timedelta(seconds=at) for at in range(len(times))]
         client.schedules.delete(ticks.namespace)
+
     assert calls == Counter(ids), "each task must be handled exactly once"
     lost.start()
     cluster.wait_healthy(lost)
@@ -110,6 +118,7 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
             await asyncio.to_thread(lost.kill)
             async with asyncio.timeout(HANG_TIMEOUT_S):
                 await asyncio.gather(*acks)
+
         assert len(outcomes) == count
         done = await find_done(client, [delivery.task for delivery in held])
         wrong = [one for one, outcome in outcomes.items() if outcome is Outcome.DONE and one not in done]
@@ -117,6 +126,7 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
         # Leases survive the failover, and resending an ack that was already applied returns DONE.
         assert set(outcomes.values()) == {Outcome.DONE}
         assert len(done) == count
+
     lost.start()
     await asyncio.to_thread(cluster.wait_healthy, lost)
 

@@ -142,16 +142,22 @@ async def test_delivery_is_lost_before_a_rival_receives_the_task(
     ):
         delivery = await anext(held)
         await delivery.extend()
-        assert lease is SHORT or not delivery.lost.is_set()
-        proxy.drops_all, proxy.rejects_connections = fault == "drop", fault == "reset"
+        if lease is not SHORT:
+            assert not delivery.lost.is_set()
+
+        proxy.drops_all = fault == "drop"
+        proxy.rejects_connections = fault == "reset"
         if proxy.rejects_connections:
             proxy.disconnect_all()
         hanging = asyncio.create_task(delivery.extend())
+
         async with rival.consume(namespace) as taken, asyncio.timeout(HANG_TIMEOUT_S):
             second = await anext(taken)
             assert delivery.lost.is_set()
             await second.ack()
-        proxy.drops_all = proxy.rejects_connections = False
+
+        proxy.drops_all = False
+        proxy.rejects_connections = False
         proxy.disconnect_all()
         assert await hanging is Outcome.STALE
         assert delivery.lost.is_set()

@@ -72,9 +72,12 @@ def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_ste
                 if number == 2:
                     database.rollback()
                 database.commit()
+
             relay = start_relay(address, cluster, last_step)
             relay.join(HANG_TIMEOUT_S)
             assert relay.exitcode == -9, f"the relay was not killed at step {last_step}"
+
+        # A row that z4 rejects remains in the outbox, with its error.
         large = (b"x" * ((1 << 20) + 1),)
         database.execute("INSERT INTO z4_outbox (namespace, payload) VALUES ('mails', %s)", large)
         database.commit()
@@ -82,6 +85,7 @@ def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_ste
         ((error,),) = database.execute("SELECT error FROM z4_outbox").fetchall()
         assert error.startswith("payload: has 1048577 bytes")
         database.execute("DELETE FROM z4_outbox")
+
     payload_counts = Counter(
         task.payload.decode() for task in cluster.client.list("mails", with_payload=True)
     )

@@ -63,7 +63,10 @@ def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured
         task_id = producer.create("mail")
         with consumer.consume("mail", limit=1) as deliveries:
             for delivery in deliveries:
-                assert delivery.task.id == task_id and delivery.ack() is Outcome.DONE
+                assert delivery.task.id == task_id
+                outcome = delivery.ack()
+                assert outcome is Outcome.DONE
+
         with pytest.raises(AccessDenied, check=_lacks_role), producer.consume("mail"):
             pass
         with pytest.raises(AccessDenied, check=_lacks_role):

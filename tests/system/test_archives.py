@@ -132,9 +132,8 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
         async def archive(life: Life) -> None:
             connection = GrpcConnection([cluster.address], Access("", None))
             try:
-                await Dying(connection, FORMATS[kind](str(tmp_path)), life).archive(
-                    NAMESPACE, lambda *_: None
-                )
+                archiver = Dying(connection, FORMATS[kind](str(tmp_path)), life)
+                await archiver.archive(NAMESPACE, lambda *_: None)
             finally:
                 await connection.close()
 
@@ -142,6 +141,7 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
             return sum(1 for _ in client.list(NAMESPACE, states="all"))
 
         asyncio.run(archive(Life(1000)))
+
         # Writing one file takes 14 steps. The run that recovers from each kill is killed too.
         for steps in range(14):
             expected += finish_some(client, steps)
@@ -152,12 +152,14 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
                 with suppress(Killed):
                     asyncio.run(archive(Life(recovery_steps)))
             FORMATS[kind](str(tmp_path)).compact()
+
         expected += finish_some(client, 99)
         cluster.clock.advance(hours=5)
         # These tasks are past their retention period, but must not be deleted until they are archived.
         unarchived = (expected - archived(tmp_path)).keys()
         assert len(unarchived) >= 6
         assert unarchived <= {task.id for task in client.list(NAMESPACE, states="all")}
+
         asyncio.run(archive(Life(1000)))
         assert archived(tmp_path) == expected
         assert not list(tmp_path.rglob("*.part"))

@@ -123,11 +123,16 @@ def test_jump_of_one_peer_delivers_expires_and_deletes_nothing(tmp_path: Path, r
                 ]
                 assert states == ["canceled", "leased", "scheduled"]
 
-            wrong = cluster.leader() if role == "leader" else cluster.others(cluster.leader())[0]
+            if role == "leader":
+                wrong = cluster.leader()
+            else:
+                wrong = cluster.others(cluster.leader())[0]
             clocks[wrong.name].jump(2 * DAY_S, uptime_s=2 * DAY_S)
             assert lease(cluster, "n") == 0, "a task was delivered before the clocks were compared"
             wait_for(lambda: differing(cluster.members) == {wrong.name}, "all peers name the wrong one")
             check()
+
+            # The clock jumps again while the peer is stopped, and that peer then becomes the leader.
             wrong.kill()
             clocks[wrong.name].jump(4 * DAY_S, uptime_s=4 * DAY_S)
             wrong.start()

@@ -109,6 +109,8 @@ def test_older_tasks_are_indexed_through_a_leader_change(tmp_path: Path) -> None
             run_source(peer, without_index)
         cluster.form()
         ids = load(cluster, _TASKS)
+
+        # The backfill pauses after one step, so the leader is killed in the middle of it.
         for peer in cluster.members:
             restart_with(cluster, peer.name, one_step)
         leader = cluster.leader()
@@ -116,14 +118,17 @@ def test_older_tasks_are_indexed_through_a_leader_change(tmp_path: Path) -> None
         wait_for(lambda: count_missing(follower) not in (None, _TASKS), "the backfill to start")
         leader.kill()
         assert count_missing(follower)
+
         resume.touch()
         ids += load(cluster, _CUSTOMERS)
         wait_for(lambda: count_missing(follower) == 0, "the new leader to finish the backfill")
+
         leader.environment["Z4_SQL_ENABLED"] = "true"
         cluster.revive()
         assert search(leader, "customer7") == set(ids[7::_CUSTOMERS])
         assert check(leader.service_address, HANG_TIMEOUT_S) == EQUAL
 
+        # The comparison of the replicas must cover the index, so deleting a part of it makes them differ.
         with stop_and_audit(follower) as store:
             path = store.path
         with closing(Store.open(path, wal=False)) as store:

@@ -97,7 +97,9 @@ def test_checker_detects_an_injected_server_bug(tmp_path: Path, defect: str, rul
 @pytest.mark.scenario
 @pytest.mark.parametrize("seed", seeds())
 def test_invariants_hold_under_partitions(tmp_path: Path, seed: int) -> None:
-    names = [*sorted(PARTITIONS), *random.Random(seed).choices(sorted(FAULTS | PARTITIONS), k=3)]
+    further_faults = random.Random(seed).choices(sorted(FAULTS | PARTITIONS), k=3)
+    names = [*sorted(PARTITIONS), *further_faults]
+
     fresh = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
     bridge = ["ip", "link", "add", "probe", "type", "bridge"]
     for program in ([*fresh, *bridge], ["nft", "--version"]):
@@ -107,6 +109,8 @@ def test_invariants_hold_under_partitions(tmp_path: Path, seed: int) -> None:
             pytest.skip(f"{error.filename} is not installed")
         if probe.returncode:
             pytest.skip(f"no network namespaces with bridges here: {probe.stderr.strip()}")
+
+    # The history runs in new namespaces, in which it may cut the links between peers.
     actions = [
         sys.executable,
         "-m",

@@ -25,6 +25,7 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
     addresses = [peer.service_address for peer in cluster.members]
     url = "z4://{}?peer={}&peer={}".format(*addresses)
     starts = [tmp_path / "python", tmp_path / "celery"]
+
     try:
         cluster.form()
         with (
@@ -41,10 +42,12 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
             lease = {"lease_ms": LEASE_S * 1000, "wait_ms": 30_000}
             (held,) = call(cluster.leader(), "Lease", namespaces=["json"], **lease)["deliveries"]
             wait_for(lambda: all(map(Path.exists, starts)), "the handlers to start")
+
             client.namespaces.set("hung", max_attempts=1)
-            (hung,) = call(cluster.leader(), "Lease", namespaces=["hung"], timeout_ms=8000, **lease)[
-                "deliveries"
-            ]
+            response = call(cluster.leader(), "Lease", namespaces=["hung"], timeout_ms=8000, **lease)
+            (hung,) = response["deliveries"]
+
+            # After the compaction, a new leader can learn of these leases only from the state.
             last_index = int(hung["leaseToken"]) >> SEQUENCE_BITS
             wait_for(lambda: min(map(read_first_index, cluster.members)) > last_index, "compaction")
 
@@ -55,9 +58,8 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
 
             item = {"lease_token": held["leaseToken"]}
             for kind in ("extensions", "acks", "acks"):
-                (settled,) = call(cluster.leader(), "Settle", namespaces=["json"], **{kind: [item]})[
-                    "settled"
-                ]
+                response = call(cluster.leader(), "Settle", namespaces=["json"], **{kind: [item]})
+                (settled,) = response["settled"]
                 assert not settled.get("status"), settled
             (tmp_path / "continue").touch()
 
@@ -66,7 +68,9 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
                 is_finished = all(task.finished_at for task in tasks)
                 return [(task.state, task.attempts) for task in tasks] if is_finished else None
 
-            assert wait_for(read_outcomes, "the tasks to finish") == [("done", 1)] * 3 + [("dead", 1)]
+            outcomes = wait_for(read_outcomes, "the tasks to finish")
+            assert outcomes == [("done", 1), ("done", 1), ("done", 1), ("dead", 1)]
+
         assert [path.read_text() for path in starts] == ["started\n"] * 2
         checked = run_cli("z4t", "-t", addresses[0], "-timeout", "30", "check")
         assert checked.returncode == 0, checked

@@ -63,7 +63,8 @@ def run_remedy(cluster: TestCluster, text: str, *options: str, number: int = 0) 
 def test_expiries_during_a_pause_raise_an_alert_for_a_day_and_outlive_their_tasks(
     cluster: TestCluster,
 ) -> None:
-    client, now = cluster.client, cluster.clock.now()
+    client = cluster.client
+    now = cluster.clock.now()
     retentions = {"kept": 90 * DAY, "brief": timedelta(minutes=1)}
     for name, retention in retentions.items():
         client.namespaces.set(name, retention=retention)
@@ -71,14 +72,18 @@ def test_expiries_during_a_pause_raise_an_alert_for_a_day_and_outlive_their_task
         ids = client.create_many([NewTask(name, expire_at=now + DAY)] * 3)
     pause = "SELECT paused, paused_until IS NOT NULL FROM namespaces WHERE name = 'kept'"
     assert query_at_cluster_time(cluster, pause) == [(1, 1)]
+
     cluster.clock.advance(3 * DAY)
     assert query_at_cluster_time(cluster, pause) == [(0, 0)]
     wait_for(lambda: not any(client.namespaces.get(name).tasks["scheduled"] for name in retentions), "expiry")
+
     cluster.clock.advance(hours=23)
     wait_for(lambda: not list(client.list("brief")), "retention")
     for name in retentions:
         (alert,) = list_alerts(cluster, name, "expired")
-        assert "3 tasks expire" in alert and f"`z4t task list {name} --state expired`" in alert
+        assert "3 tasks expire" in alert
+        assert f"`z4t task list {name} --state expired`" in alert
+
     cluster.clock.advance(hours=2)
     assert not query_at_cluster_time(cluster, "SELECT message FROM alerts WHERE kind = 'expired'")
     assert re.search("(?s)Retention may have removed it.*It had expired", explain(cluster, "brief", ids[0]))

@@ -158,11 +158,13 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
     add_standby, fail_over, grow = re.findall(r"```bash\n(.*?)```", GUIDE, re.DOTALL)
     output = tmp_path / "worker.log"
     with Regions(tmp_path) as regions, ExitStack() as stack:
-        voters, standby = regions.voters, regions.standby
+        voters = regions.voters
+        standby = regions.standby
         regions.start_joining()
         regions.follow(add_standby)
         for peer in (*voters, standby):
             regions.wait_healthy(peer)
+
         endpoints = ",".join(peer.service_address for peer in (*voters, standby))
         producer = Producer(endpoints)
         client = stack.enter_context(producer.app.client)
@@ -172,6 +174,7 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
                 "z4t", "-t", endpoints, "fault", "delay", peer.name, LINK_DELAY, "--from=standby"
             )
             assert delayed.returncode == 0, delayed.stderr
+
         worker = stack.enter_context(run_standby_worker(endpoints, output))
         load = stack.enter_context(ThreadPoolExecutor(1)).submit(producer.run)
         stack.callback(producer.stop.set)
@@ -188,6 +191,7 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
         wait_for(lambda: read_lag_ms(standby) > 0, description="the standby reports that it is stale")
         assert standby.stop() == 0
         stopped_s = time.monotonic()
+
         regions.follow(fail_over)
         wait_for(lambda: producer.writes[-1].acknowledged_s > stopped_s, "a write after the failover")
         producer.stop.set()
@@ -200,7 +204,9 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
         assert surviving
         assert surviving == before[: len(surviving)]
         # The sequence number in an ID comes from the log index, as do lease tokens.
-        assert parse_id(after[0].task_id)[1] > parse_id(before[-1].task_id)[1]
+        _, first_new_sequence = parse_id(after[0].task_id)
+        _, last_old_sequence = parse_id(before[-1].task_id)
+        assert first_new_sequence > last_old_sequence
 
         regions.follow(grow)
         wait_for(lambda: find_voters(client) == {"standby", "peer4", "peer5"}, "three new voters")
@@ -234,10 +240,11 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
             remaining.create("mail")
             assert all(exists(remaining, write) for write in surviving + after)
 
+    lost_window_s = lost_s - lost[0].acknowledged_s if lost else 0
     figures = {
         "acknowledged_writes": len(before),
         "lost_writes": len(lost),
-        "lost_window_ms": round((lost_s - lost[0].acknowledged_s) * 1000) if lost else 0,
+        "lost_window_ms": round(lost_window_s * 1000),
         "repeated_runs": len(runs) - len(dict(runs)),
         "until_first_write_s": round(after[0].acknowledged_s - lost_s, 1),
         "until_three_voters_s": round(grown_s - lost_s, 1),

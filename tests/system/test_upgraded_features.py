@@ -204,7 +204,8 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
     Its typed producer and worker run throughout, and those of this release join them after the first peer.
     Finally, one peer is rolled back if the releases share their cluster version.
     """
-    source, starts = source_of(LAST, tmp_path), [tmp_path / "python", tmp_path / "old"]
+    source = source_of(LAST, tmp_path)
+    starts = [tmp_path / "python", tmp_path / "old"]
     with FaultyCluster(tmp_path) as cluster:
         for peer in cluster.members:
             run_source(peer, source)
@@ -227,8 +228,8 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             typed.wait_for_scheduled_run(LAST)
             sleepers = read_sleepers(cluster, typed)
             token = lease(cluster, "json")
-            is_compacted = lambda peer: read_first_index(peer) > int(token) >> SEQUENCE_BITS  # noqa: E731
-            wait_for(lambda: all(map(is_compacted, cluster.members)), "compaction")
+            lease_index = int(token) >> SEQUENCE_BITS
+            wait_for(lambda: min(map(read_first_index, cluster.members)) > lease_index, "compaction")
 
             leader = cluster.leader()
             for peer, role in zip(cluster.others(leader), ("worker", "producer"), strict=True):
@@ -238,10 +239,12 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
                 assert versions_of(cluster) <= {0, OLDEST}
             check_options(cluster)
             typed.wait_for_handovers()
+
             lease(cluster, "hung")
             restart_with(cluster, leader.name, ROOT)
             wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
             settle(cluster, "extensions", token)
+
             # The next leader can learn of the old leases only from the state.
             restart_with(cluster, cluster.leader().name, ROOT)
             load.wait_for_progress()
@@ -254,6 +257,7 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             typed.wait_for_handovers()
             assert read_sleepers(cluster, typed) == sleepers
             typed.finish()
+
             if OLDEST == NEWEST:
                 restart_with(cluster, cluster.leader().name, source)
                 load.wait_for_progress()

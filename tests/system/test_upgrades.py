@@ -90,7 +90,8 @@ def test_upgrade_and_rollback_under_load_lose_no_tasks_and_keep_replicas_equal(
 
     Some peers are killed instead of stopped, so that the other release must replay their log.
     """
-    sources, seed = {release: source_of(release, tmp_path) for release in (LAST, RELEASE)}, chosen_seed()
+    sources = {release: source_of(release, tmp_path) for release in (LAST, RELEASE)}
+    seed = chosen_seed()
     replay = f"LEDGER_SEED={seed} pytest {HERE} -m ''"
     print(f"seed {seed}; replay: {replay}")
     with FaultyCluster(tmp_path, sql=True) as cluster:
@@ -127,8 +128,10 @@ def test_upgrade_and_rollback_under_load_lose_no_tasks_and_keep_replicas_equal(
                 (kill_as_leader, second),
                 (replace, third),
             ):
-                faults.append(f"{len(faults) + 1}: {step.__name__} {peer.name}, which then runs {release}")
-                monkeypatch.setitem(FAULTS, faults[-1], partial(step, peer, release))
+                name = f"{len(faults) + 1}: {step.__name__} {peer.name}, which then runs {release}"
+                faults.append(name)
+                monkeypatch.setitem(FAULTS, name, partial(step, peer, release))
+
         for peer in cluster.members:
             run_source(peer, sources[LAST])
         cluster.form()

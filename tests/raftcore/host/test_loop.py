@@ -138,11 +138,13 @@ async def test_command_is_not_acknowledged_before_the_log_is_synced(tmp_path: Pa
     await host.start(bootstrap=True)
     await led(host)
     await command(host, "set", "a", 1)
+
     gate.clear()
     response = asyncio.create_task(command(host, "set", "a", 2))
     done, _ = await asyncio.wait([response], timeout=0.3)
     assert not done
     assert host.status().role is Role.LEADER
+
     gate.set()
     assert await response == 2
     await host.stop()

@@ -527,11 +527,14 @@ PLANTED = [
 def test_planted_bug_is_caught(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> None:
     if planted.plant is not None:
         planted.plant(monkeypatch)
+
     for seed in range(planted.first, planted.first + SEEDS):
         try:
             planted.run(seed, planted.host)
         except SimulationFailed as failure:
             print(f"seed {seed}: {str(failure).splitlines()[0]}")
+
+            # The same seed must pass without the bug, or the failure has another cause.
             monkeypatch.undo()
             planted.run(seed, SimHost)
             return

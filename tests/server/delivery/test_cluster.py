@@ -376,19 +376,25 @@ def test_acked_tasks_stay_done_after_all_peers_crash(cluster: LocalCluster, name
         again(lambda: call(peer, "Collection/CreateTasks", pb.CreateTasksRequest(tasks=items)))
         consumer = again(lambda: started(channel, namespace, credit=40))
         consumer.wait(40)
+
         acked = {item.task.id for item in consumer.deliveries[:25]}
         outcomes = consumer.ack(*(item.lease_token for item in consumer.deliveries[:25]))
         assert {outcome.status for outcome in outcomes} == {0}
+
+        # Shorten the other leases, so that their tasks are soon delivered again.
         rest = {item.task.id for item in consumer.deliveries} - acked
         for delivery in consumer.deliveries[25:]:
             assert consumer.extend(delivery.lease_token, 1_000).status == 0
+
         for item in cluster.peers:
             item.kill()
         consumer.cancel()
+
     for item in cluster.peers:
         item.start()
     for item in cluster.peers:
         cluster.wait_healthy(item)
+
     with grpc.insecure_channel(peer.service_address) as channel:
         consumer = again(lambda: started(channel, namespace, credit=100))
         consumer.wait(len(rest))

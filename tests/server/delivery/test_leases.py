@@ -195,9 +195,11 @@ def test_tasks_are_redelivered_immediately_when_consumer_disconnects(
     ids = create_many(channel, namespace, 1000)
     first = ConsumeCall(channel, namespace, credit=1000, lease_ms=3_600_000)
     first.wait(15)
+
     acked = [delivery.lease_token for delivery in first.deliveries[:15]]
     first.ack(*acked)
     done = {delivery.task.id for delivery in first.deliveries[:15]}
+
     first.cancel()
     with ConsumeCall(channel, namespace, credit=1000, auto_ack=True) as second:
         second.wait(985)

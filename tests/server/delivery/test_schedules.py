@@ -54,18 +54,23 @@ def test_each_occurrence_creates_one_task_across_leader_changes(tmp_path: Path, 
             every = pb.Schedule(every_ms=1_000 + 700 * number, overlap="all")
             await set_schedule(world, f"every {number}", every)
         await set_schedule(world, "cron", pb.Schedule(cron="* * * * *", overlap="all"))
+
         for _ in range(25):
             await asyncio.sleep(world.random.uniform(0, 10))
             world.depose()
         await asyncio.sleep(1)
+
         for number in range(20):
             schedule = TaskReader(world.machine.store).schedule("n", f"every {number}")
             assert schedule is not None
-            every_us, anchor_us = schedule.plan.every_ms * 1000, schedule.plan.anchor_us
+            every_us = schedule.plan.every_ms * 1000
+            anchor_us = schedule.plan.anchor_us
             times = [task.deliver_at_us for task in created(world, f"every {number}")]
             assert times == [anchor_us + every_us * (at + 1) for at in range(len(times))]
-            assert len(times) == schedule.count and schedule.next_us is not None
+            assert len(times) == schedule.count
+            assert schedule.next_us is not None
             assert schedule.next_us > world.clock_us() - IN_TIME_US
+
         minutes = [task.deliver_at_us for task in created(world, "cron")]
         assert len(minutes) == (world.clock_us() - IN_TIME_US) // MINUTE_US - started_us // MINUTE_US
         late_us = [task.created_at_us - task.deliver_at_us for task in created(world, "cron")]

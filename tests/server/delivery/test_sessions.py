@@ -408,9 +408,11 @@ def test_every_leader_honors_the_confirmed_reconnect_timeout(
 ) -> None:
     async def check() -> None:
         world = DeliveryWorld(tmp_path / "state", seed=1)
-        own, other = Client(world, b"m" * 16), Client(world)
+        own = Client(world, b"m" * 16)
+        other = Client(world)
         own.long_reconnect = True
         await deliver(world, own, count=3, received=3)
+
         for event in events.split():
             match event:
                 case "break" | "close":
@@ -422,10 +424,12 @@ def test_every_leader_honors_the_confirmed_reconnect_timeout(
                 case "connect":
                     await own.connect(0)
         assert get_long_reconnect_s(own.consumer) == 30
+
         started_s = world.loop.time()
         await other.connect(3)
         await until(lambda: other.consumer.has_ready)
-        assert released_s <= world.loop.time() - started_s < released_s + 1
+        waited_s = world.loop.time() - started_s
+        assert released_s <= waited_s < released_s + 1
 
     run(check())
 

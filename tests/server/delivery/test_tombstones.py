@@ -98,6 +98,7 @@ def test_delivered_tasks_and_their_leases_are_not_read_again(
         for delay_s in range(5, 250, 5):
             await world.add(1, delay_s, by_clock=True, **fields)
         await world.add(DELETED, 1, by_clock=True, expire_at_us=world.clock_us() + 30 * SECOND_US, **fields)
+
         world.start_consumer()
         await asyncio.sleep(130)
         assert world.reader.counts("n")[State.DONE] > DELETED
@@ -173,16 +174,22 @@ def test_reads_without_a_low_watermark_do_not_skip_flushed_tombstones(
         world.machine.sync()
         world.start_consumer()
         await asyncio.sleep(10)
+
+        # The deliveries have left tombstones. Add tasks that are not yet due, and flush both.
         later_us = now_us + 3_600 * SECOND_US
-        await world.create([build_task(number, later_us) for number in range(100 if lanes == 100 else 1)])
+        later_count = 100 if lanes == 100 else 1
+        await world.create([build_task(number, later_us) for number in range(later_count)])
         for _ in range(2):
             world.machine.sync()
             await world.create([NewTask("other")])
+
         before = world.count_skipped()
         assert DueCounter(world).estimate("n", world.monotonic_us()) == 0
         assert world.reader.count_due("n", world.clock_us(), 1_000) == 0
-        assert world.reader.first_due_us("n") == world.reader.first_dues_us()["n"] == later_us
+        assert world.reader.first_due_us("n") == later_us
+        assert world.reader.first_dues_us()["n"] == later_us
         assert any(list(lanes_in(world.store(), b"\1n", b""))) == bool(field)
+
         await world.create_unleased(build_task(1, SECOND_US))
         await asyncio.sleep(1)
         assert world.reader.counts("n")[State.DONE] == 2 * DELETED + 1

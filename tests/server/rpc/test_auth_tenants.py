@@ -246,9 +246,12 @@ def test_responses_reveal_no_stored_data_without_the_read_role(
     peer = peers[index]
     requests = plant_secrets(peer, f"a_{protocol}{index}")
     users = ("producer", "consumer")
+
     for path in METHODS.keys() - requests.keys() - DELIVERY_STREAMS:
         for user in users:
-            assert call(peer, path, user, {})[0] is grpc.StatusCode.PERMISSION_DENIED, path
+            code, _ = call(peer, path, user, {})
+            assert code is grpc.StatusCode.PERMISSION_DENIED, path
+
     for path, messages in requests.items():
         for request in messages:
             if protocol == "json" and not METHODS[path].client_streaming:
@@ -258,10 +261,13 @@ def test_responses_reveal_no_stored_data_without_the_read_role(
                 outcomes = [call(peer, path, user, request) for user in users]
                 allowed = [one for code, one in outcomes if code is not grpc.StatusCode.PERMISSION_DENIED]
             assert allowed, path
+
             for response in allowed:
-                assert MARKER not in str(response) and encode(MARKER) not in str(response), (path, request)
-                extra = set(leaves(response)) - set(leaves(request)) if isinstance(response, dict) else set()
-                assert {name for name, _ in extra} <= PERMITTED_FIELDS, (path, request, response)
+                assert MARKER not in str(response), (path, request)
+                assert encode(MARKER) not in str(response), (path, request)
+                if isinstance(response, dict):
+                    extra = set(leaves(response)) - set(leaves(request))
+                    assert {name for name, _ in extra} <= PERMITTED_FIELDS, (path, request, response)
 
 
 @pytest.mark.parametrize("index", [0, 1])
@@ -526,20 +532,28 @@ def test_every_method_needs_a_token_and_a_grant_for_each_name(peers: list[PeerPr
     for path in sorted(METHODS.keys() - PUBLIC_METHODS):
         method = METHODS[path]
         is_unary = not (method.client_streaming or method.server_streaming)
+
         with grpc.insecure_channel(peer.service_address) as channel:
             code = channel.stream_stream(path)(iter([b""]), timeout=HANG_TIMEOUT_S).code()
         assert code is grpc.StatusCode.UNAUTHENTICATED, path
-        assert not is_unary or http(peer, path, body={})[0] == 401, path
+        if is_unary:
+            status, _ = http(peer, path, body={})
+            assert status == 401, path
+
         if path in CLUSTER_READS:
             continue
         fields = ("namespace", "namespaces", "queue", "scope")
-        fields += ("key", "prefix", "lease", "name") if "KeyValue" in path else ()
+        if "KeyValue" in path:
+            fields += ("key", "prefix", "lease", "name")
         # A stream of the original API takes its namespace from a header.
         headers = (("queue", OWN),) if path == "/z4.Queue/Pull" else ()
-        for request in [*build_hidden_requests(method.input_type, fields)] or [{}]:
+        hidden_requests = list(build_hidden_requests(method.input_type, fields))
+        for request in hidden_requests or [{}]:
             code, response = call(peer, path, "tenant", request, headers)
             assert code is grpc.StatusCode.PERMISSION_DENIED, (path, request, response)
-            assert not is_unary or http(peer, path, "tenant", request)[0] == 403, (path, request)
+            if is_unary:
+                status, _ = http(peer, path, "tenant", request)
+                assert status == 403, (path, request)
 
 
 def test_pages_need_a_token_and_a_grant(peers: list[PeerProcess]) -> None:
@@ -589,25 +603,29 @@ def test_no_list_of_any_interface_includes_a_hidden_namespace(peers: list[PeerPr
         if table.live and table.name not in ("members", "metrics", "task_explanations")
     ]
     queries.append("SELECT namespace FROM tasks WHERE namespace LIKE 't%' AND deliver_at > '2020-01-01'")
-    for path, body in (
-        *(
-            (f"/z4.{name}", {})
-            for name in ("Admin/ListNamespaces", "Admin/ListQuotas", "Schedules/ListSchedules")
-        ),
+    requests = [
+        ("/z4.Admin/ListNamespaces", {}),
+        ("/z4.Admin/ListQuotas", {}),
+        ("/z4.Schedules/ListSchedules", {}),
         *(("/v1/sql", {"query": query}) for query in queries),
         ("/v1/overview", None),
-    ):
-        for user, name in (("root", HIDDEN), ("tenant", OWN)):
-            text = wait_for_text(peer, path, user, body, name)
-        assert HIDDEN not in text, (path, body)
+    ]
+
+    for path, body in requests:
+        wait_for_text(peer, path, "root", body, HIDDEN)
+        tenant_text = wait_for_text(peer, path, "tenant", body, OWN)
+        assert HIDDEN not in tenant_text, (path, body)
+
     rows = succeed(
         peer, "Admin/GetRows", "tenant", {"table": "leases", "namespace": OWN, "namespaces": ["*"]}
     )
     assert {row["namespace"] for row in json.loads(rows["rows"])} == {OWN}
+
     # The permission check accepts an empty name, so no handler may take it for all namespaces.
     for path, method in METHODS.items():
         if DECLARATIONS[path].role == "read" and not method.server_streaming:
-            assert HIDDEN not in http(peer, path, "tenant", {})[1], path
+            _, text = http(peer, path, "tenant", {})
+            assert HIDDEN not in text, path
 
 
 def wait_for_text(peer: PeerProcess, path: str, user: str, body: object, text: str) -> str:

@@ -85,13 +85,19 @@ async def test_selected_tasks_are_changed_once_although_they_keep_moving(
     if path == "index":
         await world.execute_command(world.builder.start_index(b"secret"))
         world.reader.search_ids = lambda *_: pytest.fail("the change must not scan")
+
+    # Every fifth task has the selected metadata.
     others = [BOB, {"customer": "Ada"}, {"friend": "ada"}, {'x"customer': "ada"}]
     ids = await world.create([NewTask("n", metadata) for metadata in (ADA, *others)] * 12)
     selection = {"task_ids": ids[::5]} if path == "ids" else {"metadata": ADA}
+
     # Unlike a cancellation, the first two changes would count a task that is visited twice.
     for fields in ({"change": "purge", "dry_run": True}, {"change": "run_now"}, {"change": "cancel"}):
-        assert await change_all(world, lambda: move(world, *ids[::2]), **selection, **fields) == 12
-    assert [one for one in ids if world.reader.get("n", one).state is State.CANCELED] == ids[::5]
+        changed = await change_all(world, lambda: move(world, *ids[::2]), **selection, **fields)
+        assert changed == 12
+
+    canceled = [one for one in ids if world.reader.get("n", one).state is State.CANCELED]
+    assert canceled == ids[::5]
 
 
 @pytest.mark.parametrize("field", ["states", "metadata", "task_name"])

@@ -429,19 +429,21 @@ def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path)
     log.execute_command(machine, commands.set("n", "s", plan))
     assert stored().next_us == log.now_us + MINUTE_US
     log.now_us += MINUTE_US + 5
+
     # Two leaders build a command for the same occurrence.
-    first, second = commands.create_due_tasks(stored()), commands.create_due_tasks(stored())
+    first = commands.create_due_tasks(stored())
+    second = commands.create_due_tasks(stored())
     for command in (first, second, first):
         log.execute_command(machine, command)
+
     (task,) = TaskReader(machine.store).page("n", 0, 1 << 62, limit=9).tasks
     assert (task.payload, task.metadata) == (b"p", {"schedule": "s"})
     assert task.deliver_at_us == log.now_us - 5
-    assert (stored().count, stored().last_us, stored().next_us) == (
-        1,
-        task.deliver_at_us,
-        log.now_us - 5 + MINUTE_US,
-    )
+    assert stored().count == 1
+    assert stored().last_us == task.deliver_at_us
+    assert stored().next_us == task.deliver_at_us + MINUTE_US
     assert audit(machine.store) == []
+
     # Setting the same schedule again neither restarts the interval nor cancels a pause.
     log.now_us += MINUTE_US // 2
     paused = pb.Schedule()
@@ -450,7 +452,10 @@ def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path)
     log.execute_command(machine, commands.set("n", "s", paused))
     assert stored().next_us is None
     again = validate_plan(pb.Schedule(every_ms=60_000), stored().plan, log.now_us)
-    assert again.paused and again.anchor_us == plan.anchor_us
+    assert again.paused
+    assert again.anchor_us == plan.anchor_us
+
+    # A late command for a deleted schedule creates no task.
     log.execute_command(machine, commands.set("n", "s", None))
     assert TaskReader(machine.store).schedule("n", "s") is None
     log.execute_command(machine, second)

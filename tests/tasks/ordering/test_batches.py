@@ -276,11 +276,14 @@ def test_callbacks_see_exact_counts_in_random_histories(
 
     A second replica that applies the whole log at once, with its cache enabled, must reach the same state.
     """
-    chance, tasks, deleted = random.Random(seed), dict[str, Task](), list[Task]()
+    chance = random.Random(seed)
+    tasks: dict[str, Task] = {}
+    deleted: list[Task] = []
     monkeypatch.setattr(cache, "_MAX_CACHED_LANES", 0)
     driver.apply(driver.log.builder.set_namespace("n", SettingsChange(max_concurrency=3)))
     for name in "ab":  # A callback that never starts prevents the counts from restarting.
         driver.create(after_batch=name, tts_seconds=10**6, scope=scope)
+
     released = 0
     for _ in range(400):
         unfinished = [task for task in tasks.values() if task.state not in FINISHED]
@@ -292,17 +295,23 @@ def test_callbacks_see_exact_counts_in_random_histories(
         elif chance.random() < 0.2:
             task = chance.choice([*tasks.values()])
             driver.change(task.id, chance.choice([kind for kind in ChangeKind if kind != ChangeKind.UPDATE]))
-        elif (task := chance.choice(unfinished)).state is State.LEASED:
-            kinds = [SettleKind.ACK, SettleKind.DEAD, SettleKind.NACK, SettleKind.RELEASE]
-            driver.settle(task.id, chance.choice(kinds))
         else:
-            driver.lease(task.id, task.id)
+            task = chance.choice(unfinished)
+            if task.state is State.LEASED:
+                kinds = [SettleKind.ACK, SettleKind.DEAD, SettleKind.NACK, SettleKind.RELEASE]
+                driver.settle(task.id, chance.choice(kinds))
+            else:
+                driver.lease(task.id, task.id)
+
         after_step = driver.find(task.id)
         if after_step is None:
             deleted.append(tasks.pop(task.id))
             continue
         tasks[task.id] = after_step
-        assert not (after_step.after_batch and after_step.attempts and after_step.batch_result is None)
+
+        # A callback starts only after it has received the counts of its batch.
+        if after_step.after_batch and after_step.attempts:
+            assert after_step.batch_result is not None
         if after_step.batch_result and not task.batch_result:
             states = [item.state for item in tasks.values() if item.batch == task.after_batch]
             assert FINISHED.issuperset(states)
@@ -311,6 +320,7 @@ def test_callbacks_see_exact_counts_in_random_histories(
             assert after_step.batch_result == tuple(counts[state] for state in sorted(FINISHED))
             released += 1
     assert released > 2, "the history must start some callbacks"
+
     monkeypatch.undo()
     replica = opened(tmp_path / "replica")
     replica.apply(driver.log.entries)

@@ -79,12 +79,18 @@ def test_index_finds_the_tasks_of_a_scan_through_a_backfill_restarts_and_snapsho
     """The witness applies one entry at a time, and the other machine applies groups of entries."""
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
     monkeypatch.setattr(indexing, "BULK_STEP_ITEMS", 5)
-    witness, machine = opened(tmp_path / "witness"), opened(tmp_path / "state")
-    log, chooser, seen = RandomLog(seed, witness, NEWEST), random.Random(seed), Counter[str]()
+    witness = opened(tmp_path / "witness")
+    machine = opened(tmp_path / "state")
+    log = RandomLog(seed, witness, NEWEST)
+    chooser = random.Random(seed)
+    seen: Counter[str] = Counter()
+
     for step in range(60):
         log.maintains_index = step >= 8
-        machine.apply([log.grow()[0] for _ in range(chooser.choice((1, 4, 15, 30)))])
+        entry_count = chooser.choice((1, 4, 15, 30))
+        machine.apply([log.grow()[0] for _ in range(entry_count)])
         assert TaskReader(machine.store).state_hash() == TaskReader(witness.store).state_hash()
+
         if step % 10 == 0:
             witness.checkpoint(tmp_path / "snapshot")
             machine.install(tmp_path / "snapshot")
@@ -92,15 +98,25 @@ def test_index_finds_the_tasks_of_a_scan_through_a_backfill_restarts_and_snapsho
             machine.close()
             machine.open()
         assert not [*audit_search_index(machine.store)]
+
         searches = [
-            item for item in _scan(machine.store).items() if not re.fullmatch(r"[1-9]\d*", item[0][1] or "")
+            ((namespace, value), expected)
+            for (namespace, value), expected in _scan(machine.store).items()
+            if not re.fullmatch(r"[1-9]\d*", value or "")
         ]
         for (namespace, value), expected in chooser.sample(searches, min(len(searches), 12)):
             found = _find(machine.store, namespace, value)
-            assert found is None or (expected <= set(found) and len(set(found)) == len(found))
-            assert all(TaskReader(machine.store).records_at(found or []))
-            seen["scan" if found is None else "exact" if expected == set(found) else "superset"] += 1
-    assert len(seen) == 3
+            if found is None:
+                seen["scan"] += 1
+                continue
+
+            assert expected <= set(found)
+            assert len(set(found)) == len(found)
+            assert all(TaskReader(machine.store).records_at(found))
+            kind = "exact" if expected == set(found) else "superset"
+            seen[kind] += 1
+
+    assert seen.keys() == {"scan", "exact", "superset"}
     assert _read_rows(machine.store, keys.SEARCH_BUCKET)
     witness.close()
     machine.close()

@@ -116,10 +116,14 @@ class TestLeases:
     def test_task_is_never_leased_early_or_twice(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=1)
         early = Due(bench.get(task_id).task_key, bench.now_us + 1_000_000, 0, None)
+
+        # The token 0 means that the task was not leased.
         assert lease_outcome(bench.execute_command(bench.life.lease("w", bench.now_us, [early]))) == [0]
+
         bench.log.now_us += 1_000_000
         (token,) = bench.lease()
         assert token
+
         assert lease_outcome(bench.execute_command(bench.life.lease("w", bench.now_us, [early]))) == [0]
 
     @pytest.mark.parametrize("offset_us", [-MINUTE_US, 0, MINUTE_US])
@@ -129,15 +133,23 @@ class TestLeases:
     ) -> None:
         """An absolute time follows the wall clock, but a delay does not."""
         due_us = START_US + 2 * MINUTE_US
-        task_id = bench.create(tts_seconds=120) if is_delay else bench.create(deliver_at_us=due_us)
+        if is_delay:
+            task_id = bench.create(tts_seconds=120)
+            reached_us = due_us
+        else:
+            task_id = bench.create(deliver_at_us=due_us)
+            reached_us = due_us - offset_us
         due = Due(bench.get(task_id).task_key, due_us, 0, None)
         outdated = Due(due.task_key, 0, 0, None)
         bench.execute_command(bench.log.builder.set_clock(offset_us))
-        for early_us in (1, 0):
-            bench.log.now_us = due_us - (0 if is_delay else offset_us) - early_us
+
+        for early_us, is_due in ((1, False), (0, True)):
+            bench.log.now_us = reached_us - early_us
             command = bench.life.lease("w", bench.now_us + MINUTE_US, [outdated, due, due])
-            tokens = lease_outcome(bench.execute_command(command))
-            assert [*map(bool, tokens)] == [False, not early_us, False]
+            outdated_token, token, repeated_token = lease_outcome(bench.execute_command(command))
+            assert bool(token) == is_due
+            assert not outdated_token
+            assert not repeated_token
 
     def test_lease_extension_overrides_expiry_at_old_deadline(self, bench: Bench) -> None:
         task_id = bench.create()
@@ -156,19 +168,25 @@ class TestLeases:
         (previous,) = bench.lease()
         bench.settle(task_id, previous, SettleKind.NACK, at_us=bench.now_us)
         (token,) = bench.lease()
+
         item = Settlement(bench.get(task_id).task_key, token, SettleKind.ACK)
         outcomes = settle_outcome(bench.execute_command(bench.life.settle([item, item])))
         assert outcomes == [SettleOutcome.DONE, SettleOutcome.REPEATED], "within one command too"
+
         done = bench.get(task_id)
         for _ in range(2):
             bench.log.now_us += MINUTE_US
             assert bench.settle(task_id, token, SettleKind.ACK) == SettleOutcome.REPEATED
             assert bench.settle(task_id, token, SettleKind.ACK, error="words") == SettleOutcome.REPEATED
+
+        # Any other settlement of this lease, and an ack of any other lease, is stale.
         for kind in set(SettleKind) - {SettleKind.ACK}:
             assert bench.settle(task_id, token, kind, at_us=bench.now_us) == SettleOutcome.STALE
         for other in (0, previous, token + 1):
             assert bench.settle(task_id, other, SettleKind.ACK) == SettleOutcome.STALE
-        assert bench.get(task_id) == done and done.lease_token == token
+        assert bench.get(task_id) == done
+        assert done.lease_token == token
+
         bench.change(task_id, ChangeKind.REMOVE)
         assert settle_outcome(bench.execute_command(bench.life.settle([item]))) == [SettleOutcome.STALE]
 
@@ -226,9 +244,12 @@ class TestRequestIds:
     def test_retried_change_is_applied_once_within_the_window(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=9)
         first = bench.change(task_id, ChangeKind.REMOVE, "r")
-        assert first.problem is None and first.task_key == id_key("n", task_id)
+        assert first.problem is None
+        assert first.task_key == id_key("n", task_id)
+
         bench.log.now_us += WINDOW_US - 1
         assert bench.change(task_id, ChangeKind.REMOVE, "r") == first
+
         bench.log.now_us += 1
         assert bench.change(task_id, ChangeKind.REMOVE, "r") == ChangeResult(None, ChangeProblem.NOT_FOUND)
 

@@ -284,9 +284,13 @@ def test_reminder_never_runs_early_or_after_its_cancellation_and_retains_its_ste
         reminders.store_step: 1,
         reminders.run_all_now: 1,
     }
+
     for operation in reminders.random.choices(list(weights), list(weights.values()), k=2_500):
         reminders.log.now_us += 1
         operation()
         reminders.compare()
+
     assert not audit(reminders.machine.store)
-    assert seed not in SEEDS or len(+reminders.seen) >= len(ENDINGS) + 8, reminders.seen
+    if seed in SEEDS:
+        # The unary plus drops the cases that never occurred.
+        assert len(+reminders.seen) >= len(ENDINGS) + 8, reminders.seen

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 import pyarrow as pa
 import pytest
 
 from z4sql.sql.engines.channel import Channel, ChannelClosed, Rows, replace_views, split_views
+from z4sql.sql.scan.sources.store_scan import BATCH_BYTES
 
 
 def test_view_column_is_sent_without_the_other_values_of_its_buffers() -> None:
@@ -30,7 +32,26 @@ def test_repeated_long_value_is_copied_in_small_slices() -> None:
 
     slices = list(split_views(batch))
     assert [position for part in slices for position in part["position"].to_pylist()] == list(range(5_100))
-    assert max(part.cast(replace_views(part.schema)).nbytes for part in slices) < 5 << 20
+    assert max(part.cast(replace_views(part.schema)).nbytes for part in slices) < 33 << 20
+
+
+def test_batch_of_a_scan_is_not_split() -> None:
+    """Smaller batches would make DuckDB collect 2,048 long rows, so an export could exceed its memory."""
+    payloads = pa.array([bytes(100_000)] * (BATCH_BYTES // 100_000 + 1), pa.binary_view())
+    assert len(list(split_views(pa.record_batch({"payload": payloads})))) == 1
+
+
+def test_large_batch_arrives_unchanged() -> None:
+    batch = pa.record_batch(
+        {"n": range(300_000), "kind": pa.array(["a", None] * 150_000).dictionary_encode()}
+    )
+    ours, theirs = socket.socketpair()
+    with ThreadPoolExecutor(1) as thread, ours, theirs:
+        for rows in (batch, batch.slice(7, 3)):
+            sent = thread.submit(Channel(ours).send, Rows(), rows)
+            _, received = Channel(theirs).receive()
+            assert received.to_batches() == [rows]
+            sent.result()
 
 
 def test_incomplete_message_is_reported_as_a_closed_channel() -> None:
@@ -42,3 +63,15 @@ def test_incomplete_message_is_reported_as_a_closed_channel() -> None:
             Channel(theirs).receive()
         with pytest.raises(ChannelClosed):
             Channel(theirs).send(Rows())
+        with pytest.raises(ChannelClosed):
+            _send_without_reader(pa.table({"n": range(1_000_000)}))
+
+
+def _send_without_reader(rows: pa.Table) -> None:
+    """Send ``rows`` to a socket that closes after it has received their first bytes."""
+    ours, theirs = socket.socketpair()
+    with ThreadPoolExecutor(1) as thread, ours:
+        with theirs:
+            sent = thread.submit(Channel(ours).send, Rows(), rows)
+            theirs.recv(1_000, socket.MSG_WAITALL)
+        sent.result()

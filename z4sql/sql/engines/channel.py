@@ -23,9 +23,13 @@ _HEADER: Final = struct.Struct("<QQ")
 """The sizes of the pickled message and of the rows that follow it, which are in Arrow's IPC format."""
 _SOCKET_BUFFER_BYTES: Final = 1 << 20
 _MAX_JOINED_BYTES: Final = 64 << 10
-"""The size up to which copying the rows costs less than a second system call."""
+"""The size up to which copying the rows costs less than a system call for each of their buffers."""
 _PLAIN_TYPES: Final = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
-_MAX_COPIED_BYTES: Final = 4 << 20
+_MAX_COPIED_BYTES: Final = 32 << 20
+"""The size above which a batch is split. It is twice the size of a scan's batches, so that they stay whole.
+
+After a filter, DuckDB collects batches of fewer than 64 rows until it has 2,048 rows, however long they are.
+"""
 _READ_OPTIONS: Final = pa.ipc.IpcReadOptions(use_threads=False)
 _WRITE_OPTIONS: Final = pa.ipc.IpcWriteOptions(use_threads=False)
 
@@ -115,15 +119,19 @@ class Channel:
     def send(self, message: Message, rows: pa.RecordBatch | pa.Table | None = None) -> None:
         """Send a message. The rows arrive in the schema that `replace_views` returns."""
         pickled = pickle.dumps(message)
-        body = b"" if rows is None else _encode(rows)
-        head = _HEADER.pack(len(pickled), len(body)) + pickled
+        if rows is not None and any(kind in _PLAIN_TYPES for kind in rows.schema.types):
+            rows = rows.cast(replace_views(rows.schema))
 
         try:
-            if len(body) <= _MAX_JOINED_BYTES:
-                self._connection.sendall(b"".join((head, body)))
+            if rows is None or rows.get_total_buffer_size() <= _MAX_JOINED_BYTES:
+                body = b"" if rows is None else _encode(rows)
+                self._connection.sendall(b"".join((_HEADER.pack(len(pickled), len(body)), pickled, body)))
             else:
-                self._connection.sendall(head)
-                self._connection.sendall(body)
+                # Measure the rows first, so that they can be written from their own buffers without a copy.
+                counter = pa.MockOutputStream()
+                _write(rows, counter)
+                self._connection.sendall(_HEADER.pack(len(pickled), counter.size()) + pickled)
+                _write(rows, pa.PythonFile(_SocketFile(self._connection), mode="w"))
         except OSError as error:
             raise ChannelClosed from error
 
@@ -180,11 +188,21 @@ def split_views(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
     yield from split_views(batch.slice(half))
 
 
-def _encode(rows: pa.RecordBatch | pa.Table) -> pa.Buffer:
-    if any(kind in _PLAIN_TYPES for kind in rows.schema.types):
-        rows = rows.cast(replace_views(rows.schema))
+class _SocketFile:
+    """The part of a file's interface through which Arrow writes to a socket."""
 
+    closed = False
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.write = connection.sendall
+
+
+def _encode(rows: pa.RecordBatch | pa.Table) -> pa.Buffer:
     sink = pa.BufferOutputStream()
+    _write(rows, sink)
+    return sink.getvalue()
+
+
+def _write(rows: pa.RecordBatch | pa.Table, sink: pa.NativeFile) -> None:
     with pa.ipc.new_stream(sink, rows.schema, options=_WRITE_OPTIONS) as writer:
         writer.write(rows)
-    return sink.getvalue()

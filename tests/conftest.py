@@ -25,6 +25,7 @@ from raftcore.core.errors import StorageError
 from raftcore.storage.kv import Store
 from tests.documents.named_tests import read_module_markers
 from tests.follower_lag import sitecustomize
+from tests.system.support.peers import FaultyCluster
 from tests.timers import sitecustomize as timers
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster
@@ -124,14 +125,16 @@ def stable_leaders(
 ) -> Iterator[Callable[[LocalCluster], LocalCluster]]:
     """Give clusters a long election timeout, unless the module is marked ``failover``.
 
-    With the default, a pause of a busy machine causes an election, which closes streams and fails calls.
+    With the default, a pause of a busy machine causes an election, which closes streams and fails calls. The
+    timeout is unreachable, unless the cluster is a `FaultyCluster` or the module has asked for elections.
     The fixture yields the method that enters a cluster without changing its timeout.
     """
     enter_unchanged = LocalCluster.__enter__
-    has_no_elections = request.node.get_closest_marker("no_elections") is not None
-    election_timeout = timers.UNREACHED_ELECTION_TIMEOUT if has_no_elections else timers.ELECTION_TIMEOUT
+    has_requested_elections = timers.ELECTION in list_real_timers(request)
 
     def enter(cluster: LocalCluster) -> LocalCluster:
+        has_elections = has_requested_elections or isinstance(cluster, FaultyCluster)
+        election_timeout = timers.ELECTION_TIMEOUT if has_elections else timers.UNREACHED_ELECTION_TIMEOUT
         if len(cluster.peers) > 1:
             for peer in cluster.peers:
                 peer.environment.setdefault("Z4_ELECTION_TIMEOUT", election_timeout)
@@ -160,18 +163,15 @@ def changed_timers() -> Iterator[None]:
     paths = filter(None, [os.environ.get("PYTHONPATH"), str(Path(timers.__file__).parent)])
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join(paths))
-        patch.setenv(timers.VARIABLE, " ".join(timers.UNREACHED_TIMERS | timers.SHORTENED_TIMERS))
+        patch.setenv(timers.VARIABLE, " ".join(timers.TIMERS))
         yield
 
 
-@pytest.fixture(scope="module", autouse=True)
-def requested_timers(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Give the processes that a module starts the real values of the timers that it asks for."""
+def list_real_timers(request: pytest.FixtureRequest) -> set[str]:
+    """Return the names of the timers whose real values a module asks for."""
     real: set[str] = set()
     if request.node.get_closest_marker("real_reconnect_timeout"):
         real.add(timers.RECONNECT)
-    if not request.node.get_closest_marker("no_elections"):
-        real.add(timers.ELECTION_LIMIT)
 
     # The tests of a module may share a cluster, so the request of one selected test applies to all of them.
     for item in request.session.items:
@@ -184,6 +184,13 @@ def requested_timers(request: pytest.FixtureRequest) -> Iterator[None]:
 
     unknown = real - timers.TIMERS.keys()
     assert not unknown, f"unknown timers {unknown}: choose from {list(timers.UNREACHED_TIMERS)}"
+    return real
+
+
+@pytest.fixture(scope="module", autouse=True)
+def requested_timers(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give the processes that a module starts the real values of the timers that it asks for."""
+    real = list_real_timers(request)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(timers.VARIABLE, " ".join(name for name in timers.TIMERS if name not in real))
         yield

@@ -30,7 +30,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
 # The peers keep the long election timeout, which costs the last test a few seconds of waiting.
-pytestmark = pytest.mark.real_reconnect_timeout
+pytestmark = [pytest.mark.real_reconnect_timeout, pytest.mark.real_timers("election")]
 
 CLIENT_CHECKS = Path(__file__).with_name("platforms") / "client_checks.py"
 

@@ -20,7 +20,7 @@ from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 
-pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
+pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay, pytest.mark.real_timers("election")]
 
 TASKS = 4_000
 _MANY = "namespace = 'many' AND deliver_at > '2022-01-01'"

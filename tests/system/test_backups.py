@@ -39,7 +39,7 @@ from z4sql.server.backup.restore import RecoveryError, Survivor, find_live_membe
 from z4sql.server.cluster.shards import KEYS
 from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
 
 DAY = timedelta(days=1)
 

@@ -30,7 +30,18 @@ Timer = namedtuple("Timer", ["module", "attribute", "value"])
 _DAY_S = 86_400
 _DAY_US = _DAY_S * 1_000_000
 
+ELECTION = "election"
+ELECTION_TIMEOUT = "5s"
+"""The longest valid ``Z4_ELECTION_TIMEOUT``, which applies if a test asks for elections.
+
+The marker ``failover`` restores the default of 1 s.
+"""
+UNREACHED_ELECTION_TIMEOUT = "60s"
+"""The election timeout of all other tests. Peers extend the timeouts of their requests by the same amount."""
+
 UNREACHED_TIMERS = {
+    # A follower that has had no heartbeat starts an election. ``conftest.py`` sets the timeout itself.
+    ELECTION: [Timer("z4sql.server.config", "_MAX_ELECTION_TIMEOUT", UNREACHED_ELECTION_TIMEOUT)],
     # A peer whose disk is slow for 5 s rejects reads, and gives up its leadership.
     "stall": [Timer("raftcore.core.config", "CoreConfig.stall_timeout_us", _DAY_US)],
     # A peer deletes a snapshot that has not been downloaded for 30 s.
@@ -51,20 +62,7 @@ SHORTENED_TIMERS = {
     ],
 }
 
-ELECTION_TIMEOUT = "5s"
-"""The longest valid ``Z4_ELECTION_TIMEOUT``. The marker ``failover`` restores the default of 1 s."""
-UNREACHED_ELECTION_TIMEOUT = "60s"
-"""The election timeout of a module that is marked ``no_elections``, because its leader never changes.
-
-Peers extend the timeouts of their requests to each other by the same amount.
-"""
-ELECTION_LIMIT = "election_limit"
-
-TIMERS = {
-    **UNREACHED_TIMERS,
-    **SHORTENED_TIMERS,
-    ELECTION_LIMIT: [Timer("z4sql.server.config", "_MAX_ELECTION_TIMEOUT", UNREACHED_ELECTION_TIMEOUT)],
-}
+TIMERS = UNREACHED_TIMERS | SHORTENED_TIMERS
 
 
 def change_timer(module: ModuleType, timer: Timer) -> None:

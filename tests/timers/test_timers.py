@@ -9,7 +9,7 @@ import pytest
 
 from tests.timers.sitecustomize import TIMERS
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("outage"), pytest.mark.no_elections]
+pytestmark = [pytest.mark.system, pytest.mark.real_timers("outage")]
 
 PRINT_VALUES = """
 import importlib, inspect, sys

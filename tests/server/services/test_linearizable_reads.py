@@ -15,7 +15,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client
 from z4sql.client.connections.http_connection import BlockingConnection
 
-pytestmark = [pytest.mark.system, pytest.mark.no_elections]
+pytestmark = pytest.mark.system
 
 
 @pytest.fixture(scope="module")

@@ -63,6 +63,7 @@ from z4sql.proto.fields import HOLD_KEY
 pytestmark = [
     pytest.mark.system,
     pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed"),
+    pytest.mark.real_timers("election"),
 ]
 ADMIN, READER, TEAM, NEWCOMER, MAILER = (new_token() for _ in range(5))
 USERS = {

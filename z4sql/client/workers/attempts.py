@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
@@ -11,11 +10,12 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar, cast
 
-from z4sql.client.consumer.leases import AsyncDelivery, TimedOut, encode_progress
+from z4sql.client.consumer.leases import AsyncDelivery, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
 from z4sql.client.errors import PublicText
 from z4sql.client.runtime.loops import find_running_loop
 from z4sql.client.workers.attempt_logs import AttemptLog
+from z4sql.client.workers.cancellation import Cancellation
 from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink
 from z4sql.model import Task
@@ -34,7 +34,8 @@ class AttemptState:
     timeout: timedelta | None = None
     delivery: AsyncDelivery | None = None
     lifespan_value: Any = None
-    cancel_reason: str = ""
+
+    # These determine what is stored with a failure or a step.
     stores_traceback: bool = True
     is_confidential: bool = False
     """True if a failure must not reveal its message or the log."""
@@ -42,19 +43,15 @@ class AttemptState:
     """The cipher of the task's steps, or None if the task has no encrypted values."""
     log: AttemptLog | None = None
     """The end of the handler's log, or None if it is not captured in this process."""
+
+    # These follow the run of the handler.
     asyncio_task: asyncio.Task[Any] | None = None
     """The asyncio task in which a synchronous handler, such as Django's, runs a coroutine."""
     blocked_task: asyncio.Task[Any] | None = None
     """The asyncio task of a test that calls a synchronous handler directly, inside `App.capture`."""
-    has_seen_cancellation: bool = False
-    """True if the handler has noticed that it was canceled.
-
-    It may then return early, so a normal return does not mean that the task succeeded.
-    """
-    is_stopped: bool = False
-    """True if the worker has canceled the handler's coroutine or killed its process."""
+    cancellation: Cancellation = field(default_factory=Cancellation)
     has_ended: bool = False
-    canceled: threading.Event = field(default_factory=threading.Event)
+    """True once `end` has been called."""
     _step_runners: list[StepRunner] = field(default_factory=list)
     """The runner of the attempt's steps, once it has any. If threads race to add it, the first wins."""
 
@@ -64,25 +61,6 @@ class AttemptState:
         if not self._step_runners:
             self._step_runners.append(StepRunner(self, self.step_sink))
         return self._step_runners[0]
-
-    def cancel(self, reason: str) -> None:
-        """Set the cancellation flag. The first `reason` is retained."""
-        self.cancel_reason = self.cancel_reason or reason
-        self.canceled.set()
-
-    def is_interrupted(self, error: BaseException | None) -> bool:
-        """Return True if a timeout or a cancellation overrides the handler's value, or its `error`.
-
-        A handler in a thread that never checked its cancellation flag ran to completion, so it does not count
-        as interrupted.
-        """
-        if self.has_seen_cancellation or isinstance(self.cancel_reason, TimedOut):
-            return True
-        if error is None or not self.cancel_reason:
-            return False
-
-        # The exception counts as an interruption only if the cancellation may have caused it.
-        return self.is_stopped or isinstance(error, asyncio.CancelledError)
 
     def conceal(self, error: BaseException) -> BaseException:
         """Return `error` as z4 may store or export it, which omits its messages if it is confidential."""
@@ -154,7 +132,7 @@ class Attempt:
     @property
     def cancel_reason(self) -> str:
         """Why the handler must stop, or an empty string."""
-        return self._state.cancel_reason
+        return self._state.cancellation.reason
 
     @property
     def is_canceled(self) -> bool:
@@ -176,11 +154,12 @@ class Attempt:
             True if the attempt is canceled, or False if the time has passed.
         """
         timeout_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-        state = self._state
+        cancellation = self._state.cancellation
+        delivery = self._state.delivery
 
-        if state.canceled.wait(timeout_s) or (state.delivery is not None and state.delivery.lost.is_set()):
-            state.has_seen_cancellation = True
-        return state.has_seen_cancellation
+        if cancellation.wait(timeout_s) or (delivery is not None and delivery.lost.is_set()):
+            cancellation.mark_noticed()
+        return cancellation.is_noticed
 
     def report_progress(self, progress: object) -> None:
         """Store progress with the task, where readers and later attempts see it as `Task.progress`.
@@ -325,6 +304,6 @@ async def await_handler(running: Awaitable[T]) -> T:
     """Return the result of a coroutine that a synchronous handler runs, and let the worker cancel it."""
     state = get_state(current_attempt())
     state.asyncio_task = asyncio.current_task()
-    if state.cancel_reason:
+    if state.cancellation.reason:
         cancel_asyncio_task(state.asyncio_task)  # The worker did not know this task yet.
     return await running

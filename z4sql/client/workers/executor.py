@@ -152,7 +152,7 @@ class Executor:
 
         state = self.state
         result = b""
-        if error is None and not state.has_seen_cancellation:
+        if error is None and not state.cancellation.is_noticed:
             try:
                 result = _encode_result(state.task, returned)
             except Dead as unstorable:
@@ -172,9 +172,10 @@ class Executor:
         if self._span is None:
             return
 
-        if isinstance(self.state.cancel_reason, TimedOut):
-            error = TimeoutError(self.state.cancel_reason)
-        elif error is not None and (self.state.is_interrupted(error) or _is_postponement(error)):
+        cancellation = self.state.cancellation
+        if isinstance(cancellation.reason, TimedOut):
+            error = TimeoutError(cancellation.reason)
+        elif error is not None and (cancellation.overrides_outcome(error) or _is_postponement(error)):
             error = None
 
         self._span.end(error, report)
@@ -257,7 +258,7 @@ class Executor:
                 with self.state.apply_step_verdict():
                     yield
             except BaseException as error:
-                if is_failure(error, is_canceled=bool(self.state.cancel_reason)):
+                if is_failure(error, is_canceled=bool(self.state.cancellation.reason)):
                     self._log_failure(error)
                 raise
             finally:

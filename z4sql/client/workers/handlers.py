@@ -102,21 +102,22 @@ class HandlerRun:
         An async handler is canceled, a handler process is killed, and a handler in a thread has its
         cancellation flag set.
         """
-        self.state.cancel(reason)
+        self.state.cancellation.request(reason)
 
         if self._child is not None:
-            self.state.is_stopped = True
+            self.state.cancellation.mark_forced()
             self._child.kill()
         else:
             # A synchronous handler, such as Django's, may run a coroutine on an event loop in another thread.
             task = self._running or self.state.asyncio_task
-            self.state.is_stopped |= cancel_asyncio_task(task)
+            if cancel_asyncio_task(task):
+                self.state.cancellation.mark_forced()
 
     def on_lease_lost(self, reason: str) -> None:
         """Cancel the handler, unless it is already cleaning up after a cancellation."""
         if reason != INTERRUPTED:
             self._decide()
-        if not self.state.cancel_reason:
+        if not self.state.cancellation.reason:
             self._interrupt(reason)
 
     def _interrupt(self, reason: str) -> None:
@@ -136,7 +137,7 @@ class HandlerRun:
 
     def _on_timeout(self) -> None:
         self._decide()
-        if not self.state.cancel_reason and not self.ended.done():
+        if not self.state.cancellation.reason and not self.ended.done():
             assert self.state.timeout is not None
             self._interrupt(format_timeout(self.state.timeout))
 
@@ -177,7 +178,7 @@ class HandlerRun:
 
         self._running.add_done_callback(self._on_done)
         # `cancel` may have been called before the asyncio task existed.
-        if self.state.cancel_reason:
+        if self.state.cancellation.reason:
             self._running.cancel()
 
     def _on_done(self, running: asyncio.Task[tuple[object, BaseException | None]]) -> None:

@@ -123,12 +123,12 @@ class HealthMonitor:
 
     def explain_timeout(self, state: AttemptState, started_s: float) -> None:
         """Add to the timeout of an attempt that another task has blocked the event loop since `started_s`."""
-        if not isinstance(state.cancel_reason, TimedOut):
+        if not isinstance(state.cancellation.reason, TimedOut):
             return
 
         blocker_id, seen_s = self._last_block
         if seen_s > started_s and blocker_id != state.task.id:
-            state.cancel_reason = TimedOut(f"{state.cancel_reason}; task {blocker_id} blocked the event loop")
+            state.cancellation.explain_timeout(f"task {blocker_id} blocked the event loop")
 
     async def watch(self, slots: Sequence[Slots], on_failure: Callable[[], object]) -> None:
         """Check the worker until this is canceled, and call `on_failure` if a problem lasts too long."""

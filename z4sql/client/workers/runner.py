@@ -276,7 +276,7 @@ class HandlerRunner:
                 # The attempt has timed out or lost its lease, and the canceled handler gets time to exit.
                 await asyncio.wait([run.ended], timeout=self._cleanup_s)
 
-            if run.state.cancel_reason and run.needs_loop:
+            if run.state.cancellation.reason and run.needs_loop:
                 self._health.explain_timeout(run.state, started_s)
 
             if not run.ended.done():
@@ -336,7 +336,7 @@ class HandlerRunner:
         waiting = asyncio.create_task(self._settle_abandoned(delivery, run, renewer))
         self._abandoned[run] = waiting
 
-        reason = run.state.cancel_reason
+        reason = run.state.cancellation.reason
         if isinstance(reason, TimedOut):
             # The run may never end, and a nack would let the next task of its group start.
             extension = pb.Extension(lease_token=delivery.token, log=_format_log(run), error=reason)
@@ -374,7 +374,7 @@ class HandlerRunner:
         self._free_slot(delivery)
 
         with suppress(Z4Error):
-            await _fail_interrupted(delivery, run, run.state.cancel_reason)
+            await _fail_interrupted(delivery, run, run.state.cancellation.reason)
 
 
 async def wait_until_idle(runners: Sequence[HandlerRunner]) -> None:
@@ -447,13 +447,13 @@ async def _settle(delivery: AsyncDelivery, run: HandlerRun, fault: str = "") -> 
     state = run.state
     outcome = run.outcome
 
-    if isinstance(state.cancel_reason, TimedOut) or fault:
-        await _fail_interrupted(delivery, run, fault or state.cancel_reason)
+    if isinstance(state.cancellation.reason, TimedOut) or fault:
+        await _fail_interrupted(delivery, run, fault or state.cancellation.reason)
         return "failed" if fault else "timed_out"
 
-    if not run.ended.done() or state.is_interrupted(outcome.error):
+    if not run.ended.done() or state.cancellation.overrides_outcome(outcome.error):
         # If the lease is still valid, the interruption must not cost the task an attempt.
-        reason = state.cancel_reason or INTERRUPTED
+        reason = state.cancellation.reason or INTERRUPTED
         await delivery.snooze(delay=timedelta(0), reason=reason)
         _log_if_dead(delivery, reason)
         return "interrupted"

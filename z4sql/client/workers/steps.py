@@ -27,6 +27,7 @@ from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, PublicText, Snooze, Z4Error, flatten_errors
 from z4sql.client.model import to_timedelta
 from z4sql.client.serialization.serializer import Serializer, build_result_serializer
+from z4sql.client.workers.cancellation import Cancellation
 from z4sql.client.workers.deploys import postpone_incompatible
 from z4sql.model import Task
 from z4sql.proto.fields import ANNOTATION_ENDINGS, find_step_excess, find_step_name_problem
@@ -142,9 +143,8 @@ class StepState(Protocol):
     """The parts of an `AttemptState` that its steps use."""
 
     task: Task
-    cancel_reason: str
     step_cipher: StepCipher | None
-    has_seen_cancellation: bool
+    cancellation: Cancellation
     has_ended: bool
 
 
@@ -440,7 +440,7 @@ class StepRunner:
             raise TypeError(PublicText(f"step {name!r} returns a generator, which would not run; use a list"))
 
         # The value may be incomplete if the function has noticed a cancellation, or has caught a refusal.
-        if self._attempt.has_seen_cancellation:
+        if self._attempt.cancellation.is_noticed:
             self._end(Snooze(delay=0, reason=INTERRUPTED))
         self._check_active()
 
@@ -495,8 +495,9 @@ class StepRunner:
 
     def _check_canceled(self) -> None:
         # `Attempt.is_canceled` would give up a doubtful lease, which the sink can still confirm.
-        if self._attempt.cancel_reason or self._attempt.has_seen_cancellation:
-            self._attempt.has_seen_cancellation = True
+        cancellation = self._attempt.cancellation
+        if cancellation.reason or cancellation.is_noticed:
+            cancellation.mark_noticed()
             self._end(Snooze(delay=0, reason=INTERRUPTED))
 
     def _end_if(self, verdict: Exception | None) -> None:

@@ -307,7 +307,7 @@ class Z4Backend(BaseTaskBackend):
         except BaseException as error:
             # The worker handles these cases, and Django does not see a finished task.
             verdict = failures.find_verdict(error)
-            if isinstance(verdict, Retry | Snooze) or attempt.is_interrupted(error):
+            if isinstance(verdict, Retry | Snooze) or attempt.cancellation.overrides_outcome(error):
                 raise
             if isinstance(error, TypeError):
                 _check_decorated_call(result, error)
@@ -326,7 +326,7 @@ class Z4Backend(BaseTaskBackend):
             self._finish(result, TaskResultStatus.FAILED)
             raise failures.FailedTask(text) from error
 
-        if attempt.is_interrupted(None):
+        if attempt.cancellation.overrides_outcome(None):
             return b""  # The worker discards this value.
 
         try:

@@ -224,7 +224,7 @@ async def test_client_of_a_follower_moves_to_the_verified_leader(tmp_path: Path)
             client.consume("direct") as deliveries,
             asyncio.timeout(HANG_TIMEOUT_S),
         ):
-            while deliveries._stream._current is None or deliveries._stream._current[0] != leader:
+            while deliveries._stream._current is None or deliveries._stream._current.endpoint != leader:
                 await asyncio.sleep(0.01)
             await client.create("direct")
             assert await (await anext(deliveries)).ack() is Outcome.DONE

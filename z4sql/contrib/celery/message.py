@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from enum import Enum, auto
 from typing import Any, Final
 
 from celery.worker.state import revoked
@@ -82,12 +83,30 @@ def _mark_as_discarded(failure: Failure) -> Failure:
     return failure._replace(error=failure.error + DISCARDED) if is_ambiguous else failure
 
 
+class Storage(Enum):
+    """What Celery has done to store the failure of a task."""
+
+    NONE = auto()
+    """Celery has not stored the failure."""
+    RECORDED = auto()
+    """Celery has stored the failure as the result, and has failed the task's canvas."""
+    DROPPED = auto()
+    """Celery has called the errbacks, but could not store the failure for lack of space."""
+
+
 class DeliveredMessage(virtual.Message):
     """A kombu message that reports its task's outcome to z4.
 
     A Celery ack does not imply success. Celery also acks failed tasks, and by default it acks a task before
     running it. The worker therefore records the outcome in the attributes. An ack before the task runs only
     allows the channel to fetch another task.
+
+    Only these methods change the `Storage` of a failure, which is independent of whether the failure is
+    expected or retried::
+
+        any      -> any      record_failure
+        RECORDED -> DROPPED  mark_dropped
+        any      -> NONE     recording, if Celery raises an exception
     """
 
     def __init__(self, payload: Envelope, channel: Any, **kwargs: Any) -> None:
@@ -96,10 +115,7 @@ class DeliveredMessage(virtual.Message):
         self.is_received = False
         """True if a Celery worker has turned the message into a request, and will record its outcome."""
         self.failure: Failure | None = None
-        self.is_recorded = False
-        """True if Celery has stored `failure` as the result, and has failed the task's canvas."""
-        self.is_dropped = False
-        """True if Celery has called the errbacks, but could not store `failure` for lack of space."""
+        self._storage = Storage.NONE
         self.is_expected = False
         """True if the task lists the class of `failure` in ``throws``."""
         self.is_retried = False
@@ -109,7 +125,8 @@ class DeliveredMessage(virtual.Message):
         self._leases: Leases = channel.leases
         self._holds = 0
         """The number of `recording` blocks that are postponing `finish`."""
-        self._is_finished = False
+        self._is_finish_requested = False
+        """True once `finish` has been called, even if it was postponed."""
 
         if self.errors:
             _, error, _ = self.errors[0]  # kombu stores the value of `sys.exc_info`.
@@ -159,6 +176,16 @@ class DeliveredMessage(virtual.Message):
         """Send the log of a task whose lease was revoked. z4 stores it if the attempt has timed out."""
         self._leases.settle(pb.Extension(lease_token=self.lease.token, log=log))
 
+    def record_failure(self, failure: Failure, storage: Storage) -> None:
+        """Record a failure that Celery is handling, and what Celery has done or will do to store it."""
+        self.failure = failure
+        self._storage = storage
+
+    def mark_dropped(self) -> None:
+        """Record that the result backend had no space for the outcome that Celery has tried to store."""
+        if self._storage is Storage.RECORDED:
+            self._storage = Storage.DROPPED
+
     @contextmanager
     def recording(self) -> Iterator[None]:
         """Postpone `finish` while Celery stores an outcome, because it acks first and may then fail."""
@@ -166,11 +193,11 @@ class DeliveredMessage(virtual.Message):
         try:
             yield
         except BaseException:
-            self.is_recorded = False
+            self._storage = Storage.NONE
             raise
         finally:
             self._holds -= 1
-            if self._is_finished:
+            if self._is_finish_requested:
                 self.finish()
 
     def finish(self) -> None:
@@ -179,7 +206,7 @@ class DeliveredMessage(virtual.Message):
         The task is canceled if Celery has revoked it or replaced it with a retry. Otherwise it becomes dead
         if `failure` is set and unexpected, and done if not.
         """
-        self._is_finished = True
+        self._is_finish_requested = True
         if self._holds:
             return
 
@@ -206,25 +233,27 @@ class DeliveredMessage(virtual.Message):
 
     def _build_failure_settlement(self, failure: Failure) -> Settlement:
         """Return an ack for an expected failure, a cancellation for a retried one, and otherwise a nack."""
+        storage = self._storage
+
         # The kind tells `EndingMonitor` what Celery has already done about the failure.
         if self.is_retried:
             failure = failure.mark(ErrorKind.CELERY_RETRIED, CELERY_RETRIED)
-        elif self.is_dropped and self.is_recorded:
+        elif storage is Storage.DROPPED:
             is_lost = failure.report.error_kind == ErrorKind.WORKER_LOST
             kind = ErrorKind.CELERY_LOST_DROPPED if is_lost else ErrorKind.CELERY_DROPPED
             failure = failure.mark(kind, DROPPED)
-        elif self.is_recorded:
+        elif storage is Storage.RECORDED:
             failure = failure.mark(ErrorKind.CELERY_RECORDED)
 
         token = self.lease.token
-        if self.is_expected and self.is_recorded:
-            note = failure.error.encode() if self.is_dropped else b""
+        if self.is_expected and storage is not Storage.NONE:
+            note = failure.error.encode() if storage is Storage.DROPPED else b""
             return pb.Ack(
                 lease_token=token, error=failure.error, result=note, error_kind=failure.report.error_kind
             )
         if self.is_retried:
             return Cancel(token, failure)
 
-        if not self.is_recorded:
+        if storage is Storage.NONE:
             failure = _mark_as_discarded(failure)
         return failure.build_nack(token, dead=True)

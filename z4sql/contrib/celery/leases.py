@@ -41,6 +41,8 @@ _MAX_BATCH: Final = 1_000
 _EXTENSIONS_PER_LEASE: Final = 3
 _CANCEL_WINDOW_MS: Final = 3_600_000
 """The delay of the nack that precedes a cancellation. It matters only if the worker is killed in between."""
+_ENDED_S: Final = 0
+"""The expiry of a lease that has ended. It lies in the past, so every process considers the lease lost."""
 _INTERRUPTED: Final = "the worker disconnected while the task was running, so its outcome is unknown"
 
 _log = logging.getLogger(__name__)
@@ -48,19 +50,30 @@ _log = logging.getLogger(__name__)
 
 @dataclass(eq=False)
 class Lease:
-    """A channel's claim to run one task. Its times are values of `time.monotonic`."""
+    """A channel's claim to run one task. Its times are values of `time.monotonic`.
+
+    Its state has three independent parts, which only these methods of `Leases` change::
+
+        run         waiting  -> started  start, which also decides `is_last_run`
+        validity    valid    -> expired  when `expires_s` passes
+                    expired  -> valid    _record_sent, if z4 responds to a late extension
+                    any      -> ended    _record_sent, close
+        revocation  none     -> revoked  revoke
+    """
 
     token: int
     namespace: str
     task_id: str
     expires_s: float
-    """The time after which another worker may have the task. It is 0 once the lease has ended."""
+    """The time after which another worker may have the task. It is `_ENDED_S` once the lease has ended."""
     started_s: float | None = None
+    """The time at which the task started, or None while it is waiting."""
     is_last_run: bool = False
     """True if the task started without ``acks_late``."""
     revocation: str = ""
     """The reason why z4 has withdrawn the task, such as a cancellation or a timeout."""
     on_revoked: Callable[[], None] | None = None
+    """The function that stops the task. The worker sets it only while the task is running."""
     chunks: str = ""
     """The name of the chunks that hold the message's body. They are deleted when the task is done."""
     task: pb.Task | None = None
@@ -197,7 +210,7 @@ class Leases:
         """
         with self._changed:
             for token, lease in self._leases.items():
-                lease.expires_s = 0
+                lease.expires_s = _ENDED_S
                 if lease.is_last_run:
                     nack = pb.Nack(
                         lease_token=token, error=_INTERRUPTED, dead=True, error_kind=ErrorKind.WORKER_LOST
@@ -271,7 +284,7 @@ class Leases:
             for token, settlement in batch.items():
                 if token in ended:
                     lease = self._leases.pop(token)
-                    lease.expires_s = 0
+                    lease.expires_s = _ENDED_S
                     del self._unsent[token]
                     continue
 

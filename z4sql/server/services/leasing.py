@@ -170,7 +170,7 @@ class Leasing:
                     await _wait_for_leases_in_flight(consumer, end)
                 if deliveries := await self._take_ready(consumer):
                     return deliveries
-                consumer.resume()
+                consumer.undrain()
 
             left_s = 0.0 if consumer.has_new_revocation else until_s - loop.time()
             if left_s <= 0 and not consumer.leasing:

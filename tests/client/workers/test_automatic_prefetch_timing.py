@@ -121,7 +121,7 @@ class VirtualWorker:
 
 def play(path: Path, scenario: Callable[[DeliveryWorld], Awaitable[None]]) -> None:
     async def main() -> None:
-        world = DeliveryWorld(path / "state", seed=1)
+        world = DeliveryWorld(path / "state", seed=1, offset_us=0)
         world.log_delay_s = (COMMIT_S, COMMIT_S)
         # With these settings, a task is dead as soon as a return counts against it.
         await world.configure("n", SettingsChange(max_attempts=1, max_snoozes=0))

@@ -89,9 +89,11 @@ def test_backlog_is_delivered_by_due_time_across_lease_commands(tmp_path: Path) 
     """Each task needs its own command, and older tasks are inserted before the leader's scan position."""
 
     async def scenario(world: DeliveryWorld) -> None:
-        worker, now_us, expected = Stream(world, credit=0), world.builder.stamp_us(), []
+        worker, wall_us, expected = Stream(world, credit=0), world.clock_us(), []
         for ages_s in ([3, 1, 5, 2, 4], [8, 6, 10, 7, 9]):
-            ids = await world.create([NewTask("n", deliver_at_us=now_us - age_s * 10**6) for age_s in ages_s])
+            ids = await world.create(
+                [NewTask("n", deliver_at_us=wall_us - age_s * 10**6) for age_s in ages_s]
+            )
             expected += [task_id for _, task_id in sorted(zip(ages_s, ids, strict=True), reverse=True)][:3]
             for _ in range(3):
                 worker.consumer.add_credit(1)

@@ -33,7 +33,7 @@ SEEDS = [*range(10), 127]
 
 async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> Counter[str]:
     """Run one simulation, and count the tasks that creates leased, in total and during failovers."""
-    world = DeliveryWorld(path, seed, NEWEST if seed % 3 else OLDEST)
+    world = DeliveryWorld(path, seed, NEWEST if seed % 3 else OLDEST, offset_us=0)
     random = world.random
     if random.random() < 0.8:
         await world.set_clock(random.choice([-3_600_000_000, 3_600_000_000]))

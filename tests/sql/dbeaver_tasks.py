@@ -25,8 +25,8 @@ _FLIGHTS = 250
 
 def add_traced_tasks(machine: TaskMachine) -> None:
     """Add 250 flights, five other scheduled tasks, two dead tasks and two completed tasks."""
-    log = TaskLog()
-    log.now_us = NOW_US - _HOUR_US
+    log = TaskLog(offset_us=0)
+    log.wall_us = NOW_US - _HOUR_US
 
     log.create(machine, [_build_flight(number) for number in range(_FLIGHTS)])
     note = {"note": "02:30 UTC, a gap in New York"}
@@ -64,10 +64,10 @@ def _run_task(
     log.create(machine, [NewTask(namespace, {}, json.dumps(arguments).encode())])
 
     commands = LifecycleCommands(log.builder)
-    (due,) = DueReader(machine.store).due(namespace.encode(), after=None, until_us=log.now_us, limit=1)
+    (due,) = DueReader(machine.store).due(namespace.encode(), after=None, until_us=log.wall_us, limit=1)
     (token,) = lease_outcome(log.execute_command(machine, commands.lease("worker", NOW_US, [due])))
 
-    log.now_us += 1_000_000
+    log.wall_us += 1_000_000
     if error:
         settlement = Settlement(due.task_key, token, SettleKind.DEAD, error=error)
     else:

@@ -62,8 +62,9 @@ class History:
         self, seed: int, witness: TaskMachine, *, cluster_version: int = NEWEST, max_commands: int = 5
     ) -> None:
         """Start an empty history whose entries contain at most ``max_commands`` commands each."""
+        assert not witness.clock, "the model has one clock, so the machine needs offset_us=0"
         self.random = random.Random(seed)
-        self.log = TaskLog(cluster_version)
+        self.log = TaskLog(cluster_version, offset_us=0)
         self.model = LifecycleModel()
         self.life = LifecycleCommands(self.log.builder)
         self.steps: list[list[Step]] = []
@@ -76,9 +77,9 @@ class History:
     def grow(self, entries: int) -> None:
         for _ in range(entries):
             self._created_count = 0
-            self.log.now_us += self.random.choice((0, 0, 1, SECOND_US, 7 * SECOND_US))
+            self.log.wall_us += self.random.choice((0, 0, 1, SECOND_US, 7 * SECOND_US))
             if self.random.random() < 0.03:
-                self.log.now_us += WINDOW_US
+                self.log.wall_us += WINDOW_US
             steps = [self._step() for _ in range(self.random.randint(1, self._max_commands))]
             entry = self.log.add(*(step.data for step in steps))
             self.steps.append(steps)
@@ -112,7 +113,7 @@ class History:
         return [task for task in picked if task is not None]
 
     def _soon_us(self) -> int:
-        return self.log.now_us + self.random.choice((-2, 0, 1, 3, 8, 500)) * SECOND_US
+        return self.log.wall_us + self.random.choice((-2, 0, 1, 3, 8, 500)) * SECOND_US
 
     def _token(self, count: int) -> int:
         first = make_sequence(len(self.log.entries) + 1, self._created_count)
@@ -152,7 +153,7 @@ class History:
 
         Return the ID of the new or the earlier task, or a conflict if the earlier request was different.
         """
-        due_us = task.due_us(self.log.now_us)
+        due_us = task.due_us(self.log.wall_us)
 
         def act() -> object:
             created = ModelTask(
@@ -160,7 +161,7 @@ class History:
                 sequence,
                 due_us,
                 due_us,
-                self.log.now_us,
+                self.log.wall_us,
                 due_us,
                 dict(task.metadata),
                 task.payload,
@@ -171,10 +172,10 @@ class History:
 
         requested = (dict(task.metadata), task.payload, due_us, task.expire_at_us)
         key = task.request_id and f"{task.namespace}|{task.request_id}"
-        return self.model.once(key, requested, self.log.now_us, act)
+        return self.model.once(key, requested, self.log.wall_us, act)
 
     def _lease(self) -> Step:
-        now_us, until_us = self.log.now_us, self.log.now_us + self.random.choice((0, 1, 5)) * SECOND_US
+        now_us, until_us = self.log.wall_us, self.log.wall_us + self.random.choice((0, 1, 5)) * SECOND_US
         owner = self.random.choice(("worker", "ü", ""))
         takes = self._sample(State.SCHEDULED)
         times = [(task.next_attempt_at_us or now_us) + self.random.choice((0, 0, 0, 1)) for task in takes]
@@ -187,7 +188,7 @@ class History:
         return Step(data, lease_outcome, expected)
 
     def _settle(self) -> Step:
-        now_us, items = self.log.now_us, []
+        now_us, items = self.log.wall_us, []
         expected = []
         # Responses can be lost, so consumers resend settlements.
         again = self._sample(State.DONE) if self.random.random() < 0.3 else []
@@ -206,7 +207,7 @@ class History:
         return Step(self.life.settle(items), settle_outcome, expected)
 
     def _change(self) -> Step:
-        now_us, kind = self.log.now_us, self.random.choice(list(ChangeKind))
+        now_us, kind = self.log.wall_us, self.random.choice(list(ChangeKind))
         task = self._pick(*ALLOWED_STATES[kind])
         if task is None:
             return self._create()
@@ -253,8 +254,8 @@ class History:
 
     def _change_range(self) -> Step:
         namespace, kind = self.random.choice(NAMESPACES), self.random.choice(list(RangeKind))
-        from_us = self.random.choice((0, self.log.now_us - SECOND_US, self.log.now_us))
-        to_us = self.random.choice((self.log.now_us, self.log.now_us + SECOND_US, (1 << 63) - 1, 1 << 63))
+        from_us = self.random.choice((0, self.log.wall_us - SECOND_US, self.log.wall_us))
+        to_us = self.random.choice((self.log.wall_us, self.log.wall_us + SECOND_US, (1 << 63) - 1, 1 << 63))
         states = self.random.choice(
             (frozenset[State](), frozenset({State.DONE, State.DEAD}), frozenset({State.SCHEDULED}))
         )
@@ -263,7 +264,7 @@ class History:
             RangeChange(*task_key_range(namespace, from_us, to_us), kind, states, limit)
         )
         changed, examined, following = self.model.change_range(
-            namespace, from_us, to_us, kind, states, limit=limit, now_us=self.log.now_us
+            namespace, from_us, to_us, kind, states, limit=limit, now_us=self.log.wall_us
         )
         next_key = (
             None if following is None else namespace_prefix(namespace.encode()) + encode_suffix(*following)
@@ -283,7 +284,7 @@ class History:
         expected = self.model.retire(
             [(task.sequence, task.deliver_at_us) for task in forget],
             [(task.sequence, task.deliver_at_us) for task in expire],
-            self.log.now_us,
+            self.log.wall_us,
         )
         return Step(
             data,

@@ -98,7 +98,7 @@ def test_consecutive_releases_use_the_same_peer_protocol() -> None:
 
 
 def test_older_log_entry_stops_machine_before_it_changes_the_state(tmp_path: Path) -> None:
-    machine, log = opened(tmp_path / "state"), TaskLog(OLDEST - 1)
+    machine, log = opened(tmp_path / "state", offset_us=0), TaskLog(OLDEST - 1, offset_us=0)
     with pytest.raises(UnsupportedCommand, match=f"cluster version {OLDEST - 1}"):
         log.create(machine, [NewTask("n")])
     assert not list(machine.store.scan(b"", b"\xff"))

@@ -34,11 +34,11 @@ ENTRIES = 4000
 
 def entries() -> list[Entry]:
     """Build a log in which tasks are created, leased, settled or rescheduled, and finally deleted."""
-    log = TaskLog()
+    log = TaskLog(offset_us=0)
     life = LifecycleCommands(log.builder)
     task_keys: list[bytes] = []
     for number in range(ENTRIES):
-        log.now_us += 1_000_000
+        log.wall_us += 1_000_000
         namespace = f"n{number % 7}"
         request_id = f"{number % 50}" if number % 2 else ""
         tasks = [NewTask(namespace, {"n": str(number)}, bytes(1000), request_id=request_id)]
@@ -46,10 +46,10 @@ def entries() -> list[Entry]:
         assert data is not None
         commands = [data]
         task_keys.append(
-            namespace_prefix(namespace.encode()) + encode_suffix(log.now_us, make_sequence(number + 1, 0))
+            namespace_prefix(namespace.encode()) + encode_suffix(log.wall_us, make_sequence(number + 1, 0))
         )
         if number >= 30:
-            commands += _life(life, log.now_us, number, task_keys)
+            commands += _life(life, log.wall_us, number, task_keys)
         log.add(*commands)
     return log.entries
 
@@ -76,7 +76,7 @@ def apply_forever(path: Path) -> None:
 
     This function runs in a child process, which the test kills.
     """
-    machine, log = opened(path), entries()
+    machine, log = opened(path, offset_us=0), entries()
     for at in range(machine.applied_index, ENTRIES, 10):
         machine.apply(log[at : at + 10])
         if at % 200 == 0:
@@ -97,7 +97,7 @@ def test_state_matches_exact_log_prefix_after_kill(tmp_path: Path, seed: int) ->
             durable = int(process.stdout.readline())
         process.kill()
         durable = max([durable, *map(int, process.stdout.read().split())])
-    survivor, witness = opened(tmp_path / "state"), opened(tmp_path / "witness")
+    survivor, witness = opened(tmp_path / "state", offset_us=0), opened(tmp_path / "witness", offset_us=0)
     log = entries()
     assert survivor.applied_index >= durable > 0
     witness.apply(log[: survivor.applied_index])

@@ -118,7 +118,7 @@ def test_every_command_has_the_same_results_and_state_as_in_the_previous_release
 ) -> None:
     """The witness applies one entry at a time. The other machines apply groups, and one of them restarts."""
     monkeypatch.setattr(runs, "RUN_SLOTS", _RUN_SLOTS)
-    witness, machine = opened(tmp_path / "witness"), opened(tmp_path / "state")
+    witness, machine = opened(tmp_path / "witness", offset_us=0), opened(tmp_path / "state", offset_us=0)
     log, sizes = RandomLog(seed, witness, OLDEST), random.Random(seed)
     used: set[str] = set()
     for number in range(_GROUPS):

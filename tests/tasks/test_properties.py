@@ -139,7 +139,7 @@ class Model:
 def test_machine_matches_model_for_any_batching_of_the_log(
     history: list[list[tuple[int, object]] | None], slices: list[int], restart_at: int
 ) -> None:
-    log, model = TaskLog(), Model()
+    log, model = TaskLog(offset_us=0), Model()
     created: list[list[object]] = []
     expected: list[list[object]] = []
     for commands in history:
@@ -151,29 +151,29 @@ def test_machine_matches_model_for_any_batching_of_the_log(
             continue
         data, outcomes, responses, count = [], [], [], 0
         for pause_us, (kind, arguments) in commands:  # type: ignore[misc]
-            log.now_us += pause_us
+            log.wall_us += pause_us
             if isinstance(arguments, SettingsChange):
                 name, request_id = kind
                 data.append(log.builder.set_namespace(name, arguments, request_id))
                 outcomes.append(None)
-                responses.append(model.change(name, arguments, request_id, log.now_us))
+                responses.append(model.change(name, arguments, request_id, log.wall_us))
                 continue
             command = log.builder.create_tasks(kind, arguments)
             assert command.data is not None
             repeated = (
-                model.find(frozenset(task.namespace for task in kind), arguments, log.now_us) is not None
+                model.find(frozenset(task.namespace for task in kind), arguments, log.wall_us) is not None
             )
             data.append(command.data)
             outcomes.append(command)
-            responses.append(model.create(kind, arguments, log.now_us, make_sequence(index, count)))
+            responses.append(model.create(kind, arguments, log.wall_us, make_sequence(index, count)))
             count += 0 if repeated else len(kind)
         log.add(*data)
         created.append(outcomes)
         expected.append(responses)
     with (
         tempfile.TemporaryDirectory() as directory,
-        closing(opened(Path(directory, "a"))) as one_by_one,
-        closing(opened(Path(directory, "b"))) as sliced,
+        closing(opened(Path(directory, "a"), offset_us=0)) as one_by_one,
+        closing(opened(Path(directory, "b"), offset_us=0)) as sliced,
     ):
         _check(one_by_one, sliced, log, model, created, expected, slices, restart_at)
 

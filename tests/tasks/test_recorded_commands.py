@@ -67,7 +67,10 @@ def record(directory: Path) -> Iterator[Part]:
 
     The log starts at the oldest supported cluster version, without a search index, and is then upgraded.
     """
-    machine, log = opened(directory / "state"), RandomLog(SEED, opened(directory / "witness"), OLDEST)
+    machine, log = (
+        opened(directory / "state", offset_us=0),
+        RandomLog(SEED, opened(directory / "witness", offset_us=0), OLDEST),
+    )
     for number in range(PARTS):
         log.maintains_index = number >= PARTS // 6
         if number == PARTS // 6:
@@ -80,7 +83,7 @@ def record(directory: Path) -> Iterator[Part]:
 
 @pytest.mark.parametrize("release", FIRST_RELEASES.values())
 def test_recorded_commands_produce_same_results_and_state(tmp_path: Path, release: str) -> None:
-    machine = opened(tmp_path / "state")
+    machine = opened(tmp_path / "state", offset_us=0)
     parts = [Part(**part) for part in json.loads((RECORDED / f"{release}.json").read_text())]
     assert len(parts) == PARTS
     for number, part in enumerate(parts, start=1):

@@ -28,13 +28,13 @@ MINUTE_US = 60_000_000
 
 def stored(path: Path) -> Iterator[str]:
     """Yield the entries of a log with every kind of command, and then the resulting keys and values."""
-    log, machine = TaskLog(cluster_version=9), opened(path)
+    log, machine = TaskLog(cluster_version=9, offset_us=0), opened(path, offset_us=0)
     life = LifecycleCommands(log.builder)
 
     def lease_all() -> list[tuple[bytes, int]]:
         """Lease all due tasks and return their keys and tokens."""
-        due = DueReader(machine.store).due(b"n", after=None, until_us=log.now_us, limit=100)
-        command = life.lease("worker é", log.now_us + 5 * MINUTE_US, due)
+        due = DueReader(machine.store).due(b"n", after=None, until_us=log.wall_us, limit=100)
+        command = life.lease("worker é", log.wall_us + 5 * MINUTE_US, due)
         return list(
             zip(
                 [task.task_key for task in due],
@@ -43,7 +43,7 @@ def stored(path: Path) -> Iterator[str]:
             )
         )
 
-    hour_us = log.now_us + 3600 * 1_000_000
+    hour_us = log.wall_us + 3600 * 1_000_000
     built = [
         NewTask("n", {"customer": "4711", "ort": "Köln"}, b"payload", request_id=""),
         NewTask("n", {}, b"x" * 4097),
@@ -51,7 +51,7 @@ def stored(path: Path) -> Iterator[str]:
         *[NewTask("n", {"number": str(number)}, bytes([number])) for number in range(5)],
         NewTask("later", {}, b"moved", deliver_at_us=hour_us),
         NewTask("later", {}, b"y" * 5000, deliver_at_us=hour_us),
-        NewTask("later", {}, b"over", tts_ms=1, expire_at_us=log.now_us + 2),
+        NewTask("later", {}, b"over", tts_ms=1, expire_at_us=log.wall_us + 2),
         NewTask("later", {}, b"early", tts_seconds=7),
     ]
     created = [log.create(machine, [task]).ids[0] for task in built]
@@ -62,17 +62,17 @@ def stored(path: Path) -> Iterator[str]:
     log.execute_command(
         machine, log.builder.register_member(MemberAddresses("peer1", "a:1", "b:2", "c:3", "d:4"))
     )
-    log.now_us += MINUTE_US
+    log.wall_us += MINUTE_US
     kinds = [*SettleKind]
     leases = lease_all()
     settled = [
-        Settlement(*lease, kind, log.now_us + MINUTE_US, "" if kind else "with words")
+        Settlement(*lease, kind, log.wall_us + MINUTE_US, "" if kind else "with words")
         for lease, kind in zip(leases[:5], kinds[:5], strict=True)
     ]
     log.execute_command(machine, life.settle([*settled, Settlement(*leases[7], SettleKind.ACK)]))
-    log.now_us += 10 * MINUTE_US
+    log.wall_us += 10 * MINUTE_US
     for lease, kind in zip(leases[5:7], kinds[5:7], strict=True):
-        log.execute_command(machine, life.settle([Settlement(*lease, kind, log.now_us + MINUTE_US)]))
+        log.execute_command(machine, life.settle([Settlement(*lease, kind, log.wall_us + MINUTE_US)]))
     moved, large, expired, early = (id_key("later", task_id) for task_id in created[8:])
     update = {"metadata": {"new": "1"}, "payload": b"z" * 4100}
     for change in (

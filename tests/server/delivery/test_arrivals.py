@@ -28,7 +28,7 @@ def test_due_index_insertion_is_reported_with_preceding_cursor(tmp_path: Path, s
     The reported cursor must come before the task's key, so that a scan from the cursor finds the task. To
     replay one seed, run: pytest tests/server/delivery/test_arrivals.py -k '[SEED]'
     """
-    witness, machine = opened(tmp_path / "witness"), opened(tmp_path / "machine")
+    witness, machine = opened(tmp_path / "witness", offset_us=0), opened(tmp_path / "machine", offset_us=0)
     history = History(seed, witness)
     history.grow(ENTRIES)
     known: set[bytes] = set()

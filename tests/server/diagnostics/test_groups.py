@@ -6,14 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.tasks.task_log import TaskLog, opened
+from tests.tasks.task_log import TaskLog, opened, read_due
 from z4sql.access.users import EVERYTHING
 from z4sql.server.diagnostics.alerts import StuckGroup
 from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
 from z4sql.server.diagnostics.groups import find_stuck_groups
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask, id_key
-from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 from z4sql.tasks.transitions.leasing import lease_outcome
@@ -42,20 +41,19 @@ class Group:
         return task_id
 
     def pass_minutes(self, minutes: int) -> int:
-        self._log.now_us += minutes * MINUTE_US
-        return self._log.now_us
+        self._log.wall_us += minutes * MINUTE_US
+        return self._log.wall_us
 
     def lease(self) -> int:
-        due_us = self.reader.task_at(self._key).next_attempt_at_us
         command = self._commands.lease(
-            "w", self._log.now_us + 99 * MINUTE_US, [Due(self._key, due_us, 0, None)]
+            "w", self._log.monotonic_us + 99 * MINUTE_US, [read_due(self._machine, self._key)]
         )
         (token,) = lease_outcome(self._log.execute_command(self._machine, command))
         assert token
         return token
 
     def settle(self, token: int, kind: SettleKind) -> None:
-        settlement = Settlement(self._key, token, kind, self._log.now_us, "down")
+        settlement = Settlement(self._key, token, kind, self._log.monotonic_us, "down")
         self._log.execute_command(self._machine, self._commands.settle([settlement]))
 
     def redrive(self) -> None:
@@ -63,7 +61,7 @@ class Group:
         self._log.execute_command(self._machine, self._commands.change_task(change))
 
     def count_blocked(self, readable: tuple[str, ...] = ("a.first", "a.second")) -> list[int]:
-        found = find_stuck_groups(self.reader, [("a.first", self.first_id)], readable, self._log.now_us)
+        found = find_stuck_groups(self.reader, [("a.first", self.first_id)], readable, self._log.wall_us)
         return [group.waiting_tasks for group in found]
 
 

@@ -33,18 +33,20 @@ class State:
         return [id_key(task.namespace, one) for one in self.log.create(self._machine, [task] * count).ids]
 
     def expire(self, namespace: str, count: int) -> None:
-        keys = self.create(NewTask(namespace, expire_at_us=self.log.now_us + 1), count)
-        self.log.now_us += 1
+        keys = self.create(NewTask(namespace, expire_at_us=self.log.wall_us + 1), count)
+        self.log.wall_us += 1
         self.execute(self._commands.retire([], keys))
 
     def kill(self, namespace: str, count: int) -> None:
         for key in self.create(NewTask(namespace), count):
-            lease = self._commands.lease("w", self.log.now_us, [Due(key, self.log.now_us, 0, None)])
+            lease = self._commands.lease(
+                "w", self.log.monotonic_us, [Due(key, self.log.monotonic_us, 0, None)]
+            )
             (token,) = lease_outcome(self.execute(lease))
             self.execute(self._commands.settle([Settlement(key, token, SettleKind.DEAD)]))
 
     def list_alerts(self, pattern: str = "*") -> list[Alert]:
-        reader, grant, now = TaskReader(self._machine.store), Grant((pattern,)), to_datetime(self.log.now_us)
+        reader, grant, now = TaskReader(self._machine.store), Grant((pattern,)), to_datetime(self.log.wall_us)
         workload = Workload(now, read_namespaces(reader, grant, now, FirstDueCache()), [], None, False)
         return compute_alerts(reader, grant, workload, Activity([], {}, []))[0]
 
@@ -64,13 +66,13 @@ def test_losses_are_reported_largest_first_and_only_if_granted(tmp_path: Path) -
 def test_expiries_are_reported_for_a_day_from_the_earliest_one(tmp_path: Path) -> None:
     state = State(tmp_path)
     state.expire("n", 1)
-    first_at = format_time(to_datetime(state.log.now_us))
-    state.log.now_us += 23 * HOUR_US
+    first_at = format_time(to_datetime(state.log.wall_us))
+    state.log.wall_us += 23 * HOUR_US
     state.expire("n", 2)
     (alert,) = state.list_alerts()
     assert f"3 tasks expire since {first_at}" in alert.text
     for hours, counts in ((2, [2]), (23, [])):
-        state.log.now_us += hours * HOUR_US
+        state.log.wall_us += hours * HOUR_US
         assert [alert.tasks for alert in state.list_alerts()] == counts
 
 
@@ -79,9 +81,9 @@ def test_alert_names_the_paused_key_with_the_oldest_task_after_a_day(tmp_path: P
     for key, max_concurrency in (("limited", 1), ("m", 0), ("z", 0), ("a", 0), ("recent", 0)):
         state.execute(state.log.builder.set_limit("n", key, max_concurrency=max_concurrency))
         state.create(NewTask("n", limit_key=key))
-        state.log.now_us += 2 * HOUR_US
-    state.log.now_us += 15 * HOUR_US
+        state.log.wall_us += 2 * HOUR_US
+    state.log.wall_us += 15 * HOUR_US
     assert not state.list_alerts()
-    state.log.now_us += 6 * HOUR_US
+    state.log.wall_us += 6 * HOUR_US
     (alert,) = state.list_alerts()
     assert "limit key 'm', and 2 other such keys" in alert.text

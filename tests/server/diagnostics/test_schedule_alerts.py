@@ -26,19 +26,19 @@ class Schedules:
         self._names: list[tuple[str, str]] = []
 
     def add(self, namespace: str, name: str) -> None:
-        plan = validate_plan(pb.Schedule(every_ms=600_000, overlap="all"), None, self.log.now_us)
+        plan = validate_plan(pb.Schedule(every_ms=600_000, overlap="all"), None, self.log.wall_us)
         self.log.execute_command(self.machine, self._commands.set(namespace, name, plan))
         self._names.append((namespace, name))
 
     def run_after(self, minutes: int) -> None:
-        self.log.now_us += minutes * MINUTE_US
+        self.log.wall_us += minutes * MINUTE_US
         for names in self._names:
             command = self._commands.create_due_tasks(self._reader.schedule(*names))
             self.log.execute_command(self.machine, command)
 
     def list_skipping(self, later_us: int = 0) -> tuple[list[str], list[str]]:
         """Return the namespace of each alert about skipped runs, and the notes."""
-        now = datetime.fromtimestamp((self.log.now_us + later_us) / 1e6, UTC)
+        now = datetime.fromtimestamp((self.log.wall_us + later_us) / 1e6, UTC)
         workload = Workload(now, [], [], {}, True)
         alerts, notes = compute_alerts(self._reader, EVERYTHING, workload, Activity([], {}, []))
         return [alert.about for alert in alerts if "skipped" in alert.text], notes

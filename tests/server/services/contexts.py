@@ -11,6 +11,7 @@ from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.server.rpc.auth import Guard
 from z4sql.server.services.context import ServiceContext
 from z4sql.server.services.creation.rejections import RejectionLog
+from z4sql.tasks.reading.reader import TaskReader
 
 
 def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> ServiceContext:
@@ -19,8 +20,9 @@ def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> 
     `components` sets fields of the context. By default, the context reads tasks through `reader`, its clock
     always returns `now_us`, and its disk space check always passes. All other fields are None.
     """
+    offset_us = reader.clock().offset_us if isinstance(reader, TaskReader) else 0
     defaults: dict[str, Any] = dict.fromkeys(field.name for field in fields(ServiceContext)) | {
-        "state": SimpleNamespace(reader=lambda: reader, store=lambda: None, offset_us=lambda: 0),
+        "state": SimpleNamespace(reader=lambda: reader, store=lambda: None, offset_us=lambda: offset_us),
         "bulk_turns": BulkTurns(),
         "clock": SimpleNamespace(wall_us=lambda: now_us),
         "reports": SimpleNamespace(check_disk_space=lambda *_, **__: None),

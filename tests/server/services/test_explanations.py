@@ -48,7 +48,7 @@ class Follower:
 
     async def explain(self, read_index: int) -> str:
         """Return the first line of the first task's explanation."""
-        clock = SimpleNamespace(wall_us=lambda: self.log.now_us)
+        clock = SimpleNamespace(wall_us=lambda: self.log.wall_us)
         context: Any = SimpleNamespace(host=self.host, state=self, clock=clock, forwarding=self)
         live: Any = self
         found = await Explainer(context, live).list_rows([("a", self.ids[0])], EVERYTHING, read_index)

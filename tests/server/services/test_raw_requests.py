@@ -56,8 +56,10 @@ class Leader:
         """Runs after a handler has read the tasks, and before each of its commands."""
         self.has_disk_space = True
         self.context = build_context(
-            state=SimpleNamespace(reader=lambda: self.reader, offset_us=lambda: 0, machine=self.machine),
-            clock=SimpleNamespace(wall_us=lambda: self.log.now_us),
+            state=SimpleNamespace(
+                reader=lambda: self.reader, offset_us=lambda: self.log.offset_us, machine=self.machine
+            ),
+            clock=SimpleNamespace(wall_us=lambda: self.log.wall_us),
             builder=self.log.builder,
             forwarding=SimpleNamespace(
                 is_ready_leader=True, execute_change=self._execute_change, catch_up=lambda _: asyncio.sleep(0)
@@ -83,25 +85,25 @@ class Leader:
 
     def attempt(self, task_id: str, kind: SettleKind, error: str = "") -> None:
         """Lease a task that is due now, and settle it. A retry is due immediately."""
-        key, now_us = id_key("n", task_id), self.log.now_us
-        lease = self.commands.lease("w", now_us + 10**9, [Due(key, now_us, 0, None)])
+        key, monotonic_us = id_key("n", task_id), self.log.monotonic_us
+        lease = self.commands.lease("w", monotonic_us + 10**9, [Due(key, monotonic_us, 0, None)])
         (token,) = lease_outcome(self.execute(lease))
         assert token
-        self.execute(self.commands.settle([Settlement(key, token, kind, now_us, error)]))
+        self.execute(self.commands.settle([Settlement(key, token, kind, monotonic_us, error)]))
 
     def create(self, metadata: dict[str, str], **options: Any) -> str:
         return self.log.create(self.machine, [NewTask("n", metadata, **options)]).ids[0]
 
     def create_in_each_state(self) -> dict[str, str]:
         """Return the ID of a new task for each state."""
-        expire_at_us = self.log.now_us + 1
+        expire_at_us = self.log.wall_us + 1
         ids = {state: self.create(ADA) for state in sorted(STATES - {"expired"})}
         ids["expired"] = self.create(ADA, expire_at_us=expire_at_us)
         self.attempt(ids["leased"], SettleKind.START)
         self.attempt(ids["done"], SettleKind.ACK)
         self.attempt(ids["dead"], SettleKind.DEAD)
         self.change(ids["canceled"], ChangeKind.CANCEL)
-        self.log.now_us += 1_000_000
+        self.log.wall_us += 1_000_000
         self.execute(self.commands.retire([], [id_key("n", ids["expired"])]))
         assert {self.reader.get("n", task_id).state.name.lower() for task_id in ids.values()} == STATES
         return ids
@@ -175,7 +177,7 @@ async def test_delay_in_milliseconds_needs_no_seconds_and_is_not_truncated(leade
     request, created = pb.CreateTaskRequest(namespace="n", tts_ms=60 * DAY_MS), asyncio.Future[Any]()
     Creator(leader.context, dispatcher).create(convert_task(request, 0, created.set_result, ""))
     task = leader.reader.get("n", (await created).results[0].task_id)
-    assert task.deliver_at_us == leader.log.now_us + 60 * DAY_MS * 1_000
+    assert task.deliver_at_us == leader.log.wall_us + 60 * DAY_MS * 1_000
 
 
 @pytest.mark.parametrize(
@@ -193,7 +195,7 @@ async def test_schedule_catches_up_as_documented_after_an_outage(
 ) -> None:
     schedule = pb.Schedule(namespace="n", every_ms=every_days * DAY_MS, **fields)
     await Schedules(leader.context).set(pb.SetScheduleRequest(schedule=schedule), CALL)
-    later_us = leader.log.now_us + 75 * DAY_MS * 1_000 + 3_600_000_000
+    later_us = leader.log.wall_us + 75 * DAY_MS * 1_000 + 3_600_000_000
     assert len(find_due_occurrences(leader.reader.schedule("n", "n"), later_us).times) == runs
 
 
@@ -258,7 +260,7 @@ async def test_dry_run_of_a_redrive_needs_no_disk_space(leader: Leader) -> None:
 async def test_listing_by_metadata_is_ordered_by_the_current_due_time(searching: Leader) -> None:
     """The order differs from those of the creation, of the IDs and of the index's slots."""
     ids = [searching.create(ADA, tts_seconds=delay_s) for delay_s in (50, 10, 40, 20, 30)]
-    searching.change(ids[1], ChangeKind.RESCHEDULE, deliver_at_us=searching.log.now_us + 45_000_000)
+    searching.change(ids[1], ChangeKind.RESCHEDULE, deliver_at_us=searching.log.wall_us + 45_000_000)
     for page_size in (1, 2, 0):
         listed = await searching.list_ids(metadata=ADA, page_size=page_size)
         assert listed == [ids[at] for at in (3, 4, 2, 1, 0)]

@@ -39,10 +39,12 @@ class Leader:
         )
         tasks = [NewTask("n"), NewTask("n"), NewTask("n", tts_seconds=86_400)]
         self.dead, self.due, self.future = self.log.create(self.machine, tasks).ids
-        key, now_us = id_key("n", self.dead), self.log.now_us
-        (token,) = lease_outcome(self.execute(commands.lease("w", now_us, [Due(key, now_us, 0, None)])))
+        key, monotonic_us = id_key("n", self.dead), self.log.monotonic_us
+        (token,) = lease_outcome(
+            self.execute(commands.lease("w", monotonic_us, [Due(key, monotonic_us, 0, None)]))
+        )
         self.execute(commands.settle([Settlement(key, token, SettleKind.DEAD)]))
-        self.log.now_us += 5_000_000
+        self.log.wall_us += 5_000_000
 
     def execute(self, command: bytes) -> bytes:
         return self.log.execute_command(self.machine, command)
@@ -67,7 +69,7 @@ async def test_redriven_task_waits_for_its_time_if_it_was_canceled(tmp_path: Pat
     assert await leader.change("cancel", all_tasks=True) == 2
     assert await leader.change(task_id=leader.future) == 1
     task = leader.reader.get("n", leader.future)
-    assert task.next_attempt_at_us == task.deliver_at_us > leader.log.now_us
+    assert task.next_attempt_at_us == task.deliver_at_us > leader.log.wall_us
 
 
 async def test_redrive_needs_disk_space_only_if_it_permits_another_hook(tmp_path: Path) -> None:

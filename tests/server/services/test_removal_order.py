@@ -74,7 +74,7 @@ class Shop:
     """
 
     def __init__(self, path: Path) -> None:
-        self.log, self.machine = TaskLog(), opened(path)
+        self.log, self.machine = TaskLog(offset_us=0), opened(path, offset_us=0)
         self.reader, self.commands = (
             reader.TaskReader(self.machine.store),
             LifecycleCommands(self.log.builder),
@@ -130,7 +130,7 @@ class Shop:
 
     def work(self) -> None:
         """Stop the tasks that were removed, and start every task that the state machine allows."""
-        before, now_us = None, self.log.now_us
+        before, now_us = None, self.log.wall_us
         while (tasks := self.list_unfinished()) != before:
             before = tasks
             for task_key in self.running.keys() - {task.task_key for task in tasks}:
@@ -312,7 +312,7 @@ async def test_undoing_a_cancellation_keeps_the_order_of_groups_and_batches(shop
     shop.after_command = lambda: None
     for task in random.Random(seed).sample(selected, len(selected)):
         await shop.client.redrive(task.namespace, task.id)
-    shop.log.now_us += HOUR_US
+    shop.log.wall_us += HOUR_US
     while unfinished := shop.list_unfinished():
         shop.started.clear()
         shop.work()

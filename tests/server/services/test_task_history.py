@@ -32,14 +32,18 @@ class RandomChanges:
     """Applies random changes to the namespace ``a``."""
 
     def __init__(self, directory: Path, seed: int) -> None:
-        self.machine, self.log, self.random = opened(directory), TaskLog(), random.Random(seed)
+        self.machine, self.log, self.random = (
+            opened(directory, offset_us=0),
+            TaskLog(offset_us=0),
+            random.Random(seed),
+        )
         self.reader, self.commands = TaskReader(self.machine.store), LifecycleCommands(self.log.builder)
         self.ids = self.log.create(self.machine, [NewTask("a")]).ids
 
     def step(self) -> None:
         build, choose = self.log.builder, self.random.choice
-        since = history.format_time_us(self.reader.clock().to_wall_clock(self.log.now_us))
-        self.log.now_us += choose([1, 2, 60]) * 1_000_000
+        since = history.format_time_us(self.reader.clock().to_wall_clock(self.log.wall_us))
+        self.log.wall_us += choose([1, 2, 60]) * 1_000_000
         author = pb.Author(user=choose(["ada", "bo"]), address=f"host:{len(self.log.entries)}")
         match self.random.randrange(12):
             case 0:
@@ -54,13 +58,13 @@ class RandomChanges:
                 command = build.record_changes([(*place, {"since": since, "cause": since, "is_restart": 0})])
             case 4:
                 author = pb.Author(user="cy", call=b"%d" % (len(self.log.entries) // 50))
-                bounds = task_key_range("a", self.log.now_us - 300_000_000, MAX_DELIVER_AT_US)
+                bounds = task_key_range("a", self.log.wall_us - 300_000_000, MAX_DELIVER_AT_US)
                 command = self.commands.change_tasks(RangeChange(*bounds, choose(list(RangeKind))))
             case number:
                 # The first task is changed so often that it loses its oldest events.
                 task_id = self.ids[0] if number < 8 else choose(self.ids[-4:])
                 kinds = set(ChangeKind) - ({ChangeKind.REMOVE} if number < 11 else set())
-                one = TaskChange(id_key("a", task_id), choose(sorted(kinds)), deliver_at_us=self.log.now_us)
+                one = TaskChange(id_key("a", task_id), choose(sorted(kinds)), deliver_at_us=self.log.wall_us)
                 command = self.commands.change_task(replace(one, payload=b"new"))
         self.log.execute_command(self.machine, command + pb.Command(author=author).SerializeToString())
 
@@ -87,7 +91,7 @@ def test_explanations_equal_those_from_the_whole_history(
             changes.log.execute_command(changes.machine, changes.log.builder.set_clock(clock_step_s * 10**6))
         for _ in range(50):
             changes.step()
-        now_us = changes.reader.clock().to_wall_clock(changes.log.now_us)
+        now_us = changes.reader.clock().to_wall_clock(changes.log.wall_us)
         source = EvidenceReader(changes.reader, {}, EVERYTHING, now_us)
         suffixes = {task_id: encode_suffix(*parse_id(task_id)) for task_id in changes.ids}
         shared = NamespaceHistory(changes.reader, source.clock, "a", set(suffixes.values()))

@@ -35,7 +35,7 @@ async def test_cached_overview_has_exactly_the_namespaces_of_its_grant(
     monkeypatch.setattr(overview, "time", SimpleNamespace(monotonic=lambda: 1_000.0))
     log, machine = TaskLog(), opened(tmp_path)
     log.create(machine, [NewTask(name) for name in NAMES])
-    context = build_context(reader=TaskReader(machine.store), now_us=log.now_us + 3_600_000_000)
+    context = build_context(reader=TaskReader(machine.store), now_us=log.wall_us + 3_600_000_000)
     live: Any = SimpleNamespace(rows=lambda *_: asyncio.sleep(0, LiveRows([])))
     sql: Any = SimpleNamespace(rows=lambda *_: asyncio.sleep(0, []))
     history: Any = SimpleNamespace(list_alerts=tuple, list_rejections=list)

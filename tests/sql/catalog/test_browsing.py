@@ -67,7 +67,7 @@ class Server:
 
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[Server]:
-    machine = opened(tmp_path / "state")
+    machine = opened(tmp_path / "state", offset_us=0)
     history = History(3, machine)
     history.grow(200)
     history.log.create(

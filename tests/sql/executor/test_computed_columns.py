@@ -34,7 +34,7 @@ BY_NAME = f"""
 @pytest.fixture(scope="module")
 def tasks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueryService]:
     machine = observed(tmp_path_factory.mktemp("tasks"), SegmentCache(SegmentSettings(min_cached_rows=1)))
-    log = TaskLog()
+    log = TaskLog(offset_us=0)
     life = LifecycleCommands(log.builder)
     typed = [NewTask("shop.greet", payload=b'{"name": "Ada", "n": %d}' % n) for n in (41, 42, 43)]
     celery = NewTask("shop.celery", {"task": "charge"}, celery_payload("Ada", "x" * 5_000))
@@ -42,8 +42,8 @@ def tasks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueryService]:
         kind, error = (SettleKind.DEAD, "declined") if task is celery else (SettleKind.ACK, "")
         due_us, sequence = parse_id(log.create(machine, [task]).ids[0])
         key = namespace_prefix(task.namespace.encode()) + encode_suffix(due_us, sequence)
-        log.execute_command(machine, life.lease("worker", log.now_us + 10**7, [Due(key, due_us, 0, None)]))
-        log.now_us += run_ms * 1_000
+        log.execute_command(machine, life.lease("worker", log.wall_us + 10**7, [Due(key, due_us, 0, None)]))
+        log.wall_us += run_ms * 1_000
         settlement = Settlement(key, make_sequence(machine.applied_index, 0), kind, 0, error, b"")
         log.execute_command(machine, life.settle([settlement]))
     log.create(machine, [NewTask("shop.raw", payload=b"\xff"), *[NewTask("other")] * 60])

@@ -107,9 +107,9 @@ def run_task(world: SearchWorld, choose: random.Random, text: str) -> str:
     )
     (task_id,) = world.log.create(world.machine, [task]).ids
     life, key = LifecycleCommands(world.log.builder), id_key(task.namespace, task_id)
-    lease = life.lease("worker", world.log.now_us + SECOND_US, [Due(key, due_us, 0, None)])
+    lease = life.lease("worker", world.log.wall_us + SECOND_US, [Due(key, due_us, 0, None)])
     world.log.execute_command(world.machine, lease)
-    world.log.now_us += choose.randrange(SECOND_US)
+    world.log.wall_us += choose.randrange(SECOND_US)
     kind = choose.choice((SettleKind.ACK, SettleKind.DEAD, SettleKind.NACK))
     error, result = ("", choose.choice((b"", b"[1.0]", b"x"))) if kind is SettleKind.ACK else ("no", b"")
     end = Settlement(key, make_sequence(world.machine.applied_index, 0), kind, due_us, error, result)
@@ -169,7 +169,7 @@ async def test_lookup_equals_the_engine_for_any_user_value_and_change(
         if choose.random() < 0.7:
             catch_up(world.machine, world.log)
         statement = form + choose.choice(FILTERS) + choose.choice(ORDERS)
-        usual = StatementContext(world.log.now_us)
+        usual = StatementContext(world.log.wall_us)
         unusual = (
             replace(usual, time_zone=timezone(timedelta(hours=2))),
             replace(usual, limits=ResourceLimits(select_limit=choose.randrange(3))),
@@ -266,8 +266,8 @@ async def test_lookup_equals_the_engine_around_its_limits_over_both_protocols(
     catch_up(world.machine, world.log)
 
     async with (
-        serve(world.service, world.log.now_us, tmp_path / "direct") as direct,
-        serve(world.plain, world.log.now_us, tmp_path / "engine") as engine,
+        serve(world.service, world.log.wall_us, tmp_path / "direct") as direct,
+        serve(world.plain, world.log.wall_us, tmp_path / "engine") as engine,
     ):
         for customer, (count, _, is_direct) in customers.items():
             statements = [form.format(customer) for form in LARGE_FORMS]
@@ -302,7 +302,7 @@ async def test_prepared_lookup_is_compiled_once_and_needs_no_engine(
     world: SearchWorld, monkeypatch: pytest.MonkeyPatch, form: str
 ) -> None:
     ids = world.log.create(world.machine, [NewTask("a", {"k": one}, unique_key=one) for one in "xyz"]).ids
-    front = Front(world.service, Z4Catalog(), ConnectionRegistry(), lambda: world.log.now_us)
+    front = Front(world.service, Z4Catalog(), ConnectionRegistry(), lambda: world.log.wall_us)
     session = front.open_session(1, "root", "localhost", "z4", {})
     await front.execute(session, "SET sql_select_limit = 200")
     monkeypatch.setattr(LocalEngine, "run", None)

@@ -61,12 +61,12 @@ def list_contents(root: object) -> list[object]:
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("sql", STATEMENTS)
 async def test_repeated_statement_covers_exactly_the_grant_of_each_user(tmp_path: Path, sql: str) -> None:
-    log, machine = TaskLog(), opened(tmp_path)
+    log, machine = TaskLog(offset_us=0), opened(tmp_path, offset_us=0)
     with closing(machine), closing(create_service(machine)[0]) as service:
-        assert await compile_statement(service, sql, StatementContext(log.now_us)) == []
+        assert await compile_statement(service, sql, StatementContext(log.wall_us)) == []
         log.create(machine, [NewTask(name, {"user": "ada"}) for name in NAMES])
         for run, patterns in product((repeat_statement, compile_statement, repeat_statement), READABLE):
-            context = StatementContext(log.now_us, grant=Grant(patterns))
+            context = StatementContext(log.wall_us, grant=Grant(patterns))
             assert await run(service, sql, context) == READABLE[patterns], patterns
             cached = list_contents(service._statements)
             assert not any(one is context.grant or (type(one) is str and one in NAMES) for one in cached)
@@ -76,14 +76,14 @@ async def test_statement_covers_more_namespaces_than_the_event_loop_lists(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(constants, "_MAX_LISTED_NAMESPACES", 2)
-    log, machine = TaskLog(), opened(tmp_path)
+    log, machine = TaskLog(offset_us=0), opened(tmp_path, offset_us=0)
     log.create(machine, [NewTask(name) for name in NAMES])
     with closing(create_service(machine)[0]) as service:
         assert [name for (name,) in await run_query(service, ALL_TASKS)] == NAMES
 
 
 async def test_linearizable_statement_covers_a_namespace_that_its_replica_lacked(tmp_path: Path) -> None:
-    log, machine = TaskLog(), opened(tmp_path)
+    log, machine = TaskLog(offset_us=0), opened(tmp_path, offset_us=0)
     log.create(machine, [NewTask("mail")])
     service, replica = create_service(machine)
     missing = [log.add(log.builder.create_tasks([NewTask("shop")]).data)]
@@ -94,7 +94,7 @@ async def test_linearizable_statement_covers_a_namespace_that_its_replica_lacked
 
     replica.wait_for = catch_up
     with closing(service):
-        context = StatementContext(log.now_us, consistency=Consistency.LINEARIZABLE)
+        context = StatementContext(log.wall_us, consistency=Consistency.LINEARIZABLE)
         assert await compile_statement(service, ALL_TASKS, context) == ["mail", "shop"]
         missing.append(log.add(log.builder.create_tasks([NewTask("mailer")]).data))
         assert await repeat_statement(service, ALL_TASKS, context) == NAMES

@@ -268,7 +268,7 @@ async def test_query_that_is_not_a_small_preview_is_rejected(server: Server, sql
 
 
 async def test_recent_view_follows_its_setting_and_the_clock_when_cached(tmp_path: Path) -> None:
-    machine = opened(tmp_path / "finished")
+    machine = opened(tmp_path / "finished", offset_us=0)
     history = History(3, machine)
     history.grow(60)
     catalog, context = Z4Catalog(recent_hours=2), StatementContext(NOW_US)

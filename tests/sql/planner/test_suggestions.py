@@ -117,8 +117,12 @@ def archive_tasks(machine: TaskMachine, namespace: str, folder: Path) -> None:
 
 @pytest.fixture
 async def services(tmp_path: Path) -> AsyncIterator[Services]:
-    machine, log, archive = opened(tmp_path / "state"), TaskLog(), tmp_path / "archive"
-    log.now_us = NOW_US
+    machine, log, archive = (
+        opened(tmp_path / "state", offset_us=0),
+        TaskLog(offset_us=0),
+        tmp_path / "archive",
+    )
+    log.wall_us = NOW_US
     task_ids = []
     for namespace in NAMESPACES:
         task_ids += fill_namespace(log, machine, namespace)

@@ -43,7 +43,7 @@ class SearchWorld:
     """A store with one query service that may use the index, and one that only scans."""
 
     def __init__(self, directory: Path) -> None:
-        self.cache, self.log = SegmentCache(SegmentSettings(min_cached_rows=16)), TaskLog()
+        self.cache, self.log = SegmentCache(SegmentSettings(min_cached_rows=16)), TaskLog(offset_us=0)
         self.machine = TaskMachine(directory, observer=self.cache)
         self.machine.open()
         self.service, _ = create_service(self.machine)
@@ -59,7 +59,7 @@ class SearchWorld:
 
     async def compare(self, sql: str, context: StatementContext | None = None) -> Outcome:
         """Run a query, from the statement cache if possible, and assert that a scan finds the same rows."""
-        context = context or StatementContext(self.log.now_us)
+        context = context or StatementContext(self.log.wall_us)
         known = self.service.find_cached(sql, frozenset())
         result = None if known is None else await self.service.run_cached(known, context)
         if not isinstance(result, ResultSet):
@@ -79,7 +79,7 @@ class SearchWorld:
             return
         self._keys.append(key := id_key(task.namespace, task_id))
         if error is not None:
-            due, now_us = Due(key, task.deliver_at_us or 0, 0, None), self.log.now_us
+            due, now_us = Due(key, task.deliver_at_us or 0, 0, None), self.log.wall_us
             self.log.execute_command(self.machine, self._life.lease("worker", now_us + SECOND_US, [due]))
             nack = Settlement(
                 key, make_sequence(self.machine.applied_index, 0), SettleKind.NACK, now_us, error, b""

@@ -41,10 +41,10 @@ PLANS = (
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
-    log, machine = TaskLog(), opened(tmp_path_factory.mktemp("schedules") / "state")
+    log, machine = TaskLog(offset_us=0), opened(tmp_path_factory.mktemp("schedules") / "state", offset_us=0)
     build = ScheduleCommands(log.builder)
     for number, (namespace, name) in enumerate(product(NAMESPACES, NAMES)):
-        plan = validate_plan(PLANS[number % len(PLANS)], None, log.now_us)
+        plan = validate_plan(PLANS[number % len(PLANS)], None, log.wall_us)
         plan.paused = name == "c13"
         log.execute_command(machine, build.set(namespace, name, plan))
     yield machine
@@ -165,13 +165,13 @@ async def test_scan_obeys_the_limits_of_its_query(service: QueryService) -> None
 
 
 def test_scan_reads_the_state_at_its_start(tmp_path: Path) -> None:
-    log, machine = TaskLog(), opened(tmp_path / "state")
+    log, machine = TaskLog(offset_us=0), opened(tmp_path / "state", offset_us=0)
     build = ScheduleCommands(log.builder)
-    log.execute_command(machine, build.set("n", "old", validate_plan(PLANS[1], None, log.now_us)))
+    log.execute_command(machine, build.set("n", "old", validate_plan(PLANS[1], None, log.wall_us)))
     batches = ScheduleSource(machine.store, QueryLimits(), ["*"]).scan(
         ScanRequest((), ("name", "last_outcome"))
     )
-    log.now_us += 2_000_000
+    log.wall_us += 2_000_000
     log.execute_command(machine, build.create_due_tasks(TaskReader(machine.store).schedule("n", "old")))
-    log.execute_command(machine, build.set("n", "new", validate_plan(PLANS[1], None, log.now_us)))
+    log.execute_command(machine, build.set("n", "new", validate_plan(PLANS[1], None, log.wall_us)))
     assert [row for batch in batches for row in batch.to_pylist()] == [{"name": "old", "last_outcome": None}]

@@ -71,7 +71,7 @@ async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_chang
         condition = choose.choice(
             (f"value IN ({', '.join(values)})", " OR ".join(f"{one} = value" for one in values))
         )
-        context = StatementContext(world.log.now_us, grant=Grant(choose.choice((("*",), ("a", "c")))))
+        context = StatementContext(world.log.wall_us, grant=Grant(choose.choice((("*",), ("a", "c")))))
         outcome = await world.compare(f"SELECT namespace, id, input FROM search WHERE {condition}", context)
         sql = (
             "SELECT namespace, id, IFNULL(NULLIF(arguments, ''), metadata), keywords, id, unique_key,"

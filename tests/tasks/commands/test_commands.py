@@ -129,7 +129,7 @@ def test_retried_batch_is_matched_by_content(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     two, four = [GOOD] * 2, [GOOD] * 4
     first = log.create(machine, two, "r")
-    log.now_us += 1_000_000
+    log.wall_us += 1_000_000
     assert log.create(machine, two, "r").ids == first.ids
     other = log.create(machine, four, "r")
     assert other.ids == [""] * 4
@@ -146,11 +146,11 @@ def test_settings_are_merged_and_conflicting_values_are_rejected(tmp_path: Path)
 
     first = settings_outcome(change(max_attempts=3, paused=True))
     assert (first.max_attempts, first.paused, first.ack_deadline_seconds) == (3, True, 300)
-    assert first.created_at_us == START_US
-    log.now_us += 1
+    assert first.created_at_us == START_US - log.offset_us
+    log.wall_us += 1
     second = settings_outcome(change(paused=False, retention_seconds=0, backoff_multiplier=1.5))
     assert (second.max_attempts, second.paused, second.retention_seconds) == (3, False, 0)
-    assert second.created_at_us == START_US
+    assert second.created_at_us == START_US - log.offset_us
     with pytest.raises(InvalidTask) as rejected:
         settings_outcome(change(min_backoff_ms=4_000_000))
     assert rejected.value.field == "min_backoff_ms"
@@ -165,18 +165,18 @@ def test_pause_clears_paused_until_when_it_is_in_the_past(tmp_path: Path) -> Non
     machine, log = opened(tmp_path / "state"), TaskLog()
 
     def change(**settings: object) -> NamespaceSettings:
-        log.now_us += 1
+        log.wall_us += 1
         command = log.builder.set_namespace("n", SettingsChange(**settings))  # type: ignore[arg-type]
         return settings_outcome(log.execute_command(machine, command))
 
-    until_us = log.now_us + 1_000
+    until_us = log.wall_us + 1_000
     assert change(paused_until_us=until_us).paused
     assert change(paused=True).paused_until_us == until_us, "a future deadline must be retained"
-    log.now_us = until_us
+    log.wall_us = until_us
     assert change(max_attempts=3).paused_until_us == until_us, "the request did not specify a pause"
     again = change(paused=True)
     assert (again.paused, again.paused_until_us) == (True, None)
-    later_us = log.now_us + 1_000
+    later_us = log.wall_us + 1_000
     assert change(paused=True, paused_until_us=later_us).paused_until_us == later_us
     assert change(paused=True, paused_until_us=0).paused_until_us is None
     machine.close()
@@ -186,7 +186,7 @@ def test_settings_change_is_idempotent_with_request_id(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
 
     def change(request_id: str, **settings: object) -> NamespaceSettings:
-        log.now_us += 1
+        log.wall_us += 1
         command = log.builder.set_namespace("n", SettingsChange(**settings), request_id)  # type: ignore[arg-type]
         return settings_outcome(log.execute_command(machine, command))
 
@@ -200,7 +200,7 @@ def test_settings_change_is_idempotent_with_request_id(tmp_path: Path) -> None:
     with pytest.raises(InvalidTask) as invalid:
         change("r" * 300, max_attempts=5)
     assert invalid.value.field == "request_id"
-    log.now_us += WINDOW_US
+    log.wall_us += WINDOW_US
     assert change("r", max_attempts=6).max_attempts == 6, "the window is over"
     machine.close()
 

@@ -12,7 +12,7 @@ from croniter import croniter
 from cronsim import CronSim
 
 from tests.tasks.audit import audit
-from tests.tasks.task_log import TaskLog, opened
+from tests.tasks.task_log import TaskLog, opened, read_due
 from z4sql.server.services.schedules import check_intent
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.calendar import Calendar
@@ -346,11 +346,11 @@ def test_every_occurrence_is_either_created_or_counted_by_cause(
 ) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     commands, reader = ScheduleCommands(log.builder), TaskReader(machine.store)
-    plan = validate_plan(pb.Schedule(expire_after_ms=3_600_000, **kind), None, log.now_us)
+    plan = validate_plan(pb.Schedule(expire_after_ms=3_600_000, **kind), None, log.wall_us)
     log.execute_command(machine, commands.set("n", "s", plan))
 
     def advance(minutes: int = 1) -> Schedule:
-        log.now_us = reader.schedule("n", "s").next_us + (minutes - 1) * MINUTE_US + 5
+        log.wall_us = reader.schedule("n", "s").next_us + (minutes - 1) * MINUTE_US + 5
         log.execute_command(machine, commands.create_due_tasks(reader.schedule("n", "s")))
         return reader.schedule("n", "s")
 
@@ -360,12 +360,12 @@ def test_every_occurrence_is_either_created_or_counted_by_cause(
     advance()
     task_key = namespace_prefix(b"n") + encode_suffix(*parse_id(first.id))
     lease = LifecycleCommands(log.builder).lease(
-        "worker", log.now_us + HOUR_US, [Due(task_key, first.deliver_at_us, 0, None)]
+        "worker", log.monotonic_us + HOUR_US, [Due(task_key, first.deliver_at_us, 0, None)]
     )
     log.execute_command(machine, lease)
     advance()
     token = Record(machine.store.get(TASK + task_key)).lease_token
-    nack = Settlement(task_key, token, SettleKind.NACK, at_us=log.now_us + HOUR_US // 2)
+    nack = Settlement(task_key, token, SettleKind.NACK, at_us=log.monotonic_us + HOUR_US // 2)
     log.execute_command(machine, LifecycleCommands(log.builder).settle([nack]))
     advance()
     assert reader.get("n", first.id).state is State.CANCELED
@@ -386,19 +386,19 @@ def test_every_occurrence_is_either_created_or_counted_by_cause(
 def test_occurrence_is_skipped_while_the_previous_task_sleeps(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()
     commands, reader = ScheduleCommands(log.builder), TaskReader(machine.store)
-    plan = validate_plan(pb.Schedule(every_ms=60_000), None, log.now_us)
+    plan = validate_plan(pb.Schedule(every_ms=60_000), None, log.wall_us)
     log.execute_command(machine, commands.set("n", "s", plan))
 
     def advance() -> Schedule:
-        log.now_us = reader.schedule("n", "s").next_us
+        log.wall_us = reader.schedule("n", "s").next_us
         log.execute_command(machine, commands.create_due_tasks(reader.schedule("n", "s")))
         return reader.schedule("n", "s")
 
     def run(kind: SettleKind, step: pb.Step | None) -> None:
-        due = Due(task_key, reader.get("n", task_id).next_attempt_at_us, 0, None)
-        log.execute_command(machine, lifecycle.lease("worker", log.now_us + HOUR_US, [due]))
+        due = read_due(machine, task_key)
+        log.execute_command(machine, lifecycle.lease("worker", log.monotonic_us + HOUR_US, [due]))
         token = Record(machine.store.get(TASK + task_key)).lease_token
-        settlement = Settlement(task_key, token, kind, at_us=log.now_us + HOUR_US, step=step)
+        settlement = Settlement(task_key, token, kind, at_us=log.monotonic_us + HOUR_US, step=step)
         log.execute_command(machine, lifecycle.settle([settlement]))
 
     task_id, lifecycle = advance().history.recent[0].task_id, LifecycleCommands(log.builder)
@@ -407,7 +407,7 @@ def test_occurrence_is_skipped_while_the_previous_task_sleeps(tmp_path: Path) ->
     advance()
     assert reader.get("n", task_id).state is State.SCHEDULED
     # A failure after the sleep is superseded like any other.
-    while log.now_us < reader.get("n", task_id).next_attempt_at_us:
+    while log.wall_us < reader.get("n", task_id).next_attempt_at_us:
         advance()
     run(SettleKind.NACK, None)
     assert advance().skipped["superseded"] == 1
@@ -425,10 +425,10 @@ def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path)
         assert found is not None
         return found
 
-    plan = validate_plan(pb.Schedule(every_ms=60_000, payload=b"p", overlap="all"), None, log.now_us)
+    plan = validate_plan(pb.Schedule(every_ms=60_000, payload=b"p", overlap="all"), None, log.wall_us)
     log.execute_command(machine, commands.set("n", "s", plan))
-    assert stored().next_us == log.now_us + MINUTE_US
-    log.now_us += MINUTE_US + 5
+    assert stored().next_us == log.wall_us + MINUTE_US
+    log.wall_us += MINUTE_US + 5
 
     # Two leaders build a command for the same occurrence.
     first = commands.create_due_tasks(stored())
@@ -438,20 +438,20 @@ def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path)
 
     (task,) = TaskReader(machine.store).page("n", 0, 1 << 62, limit=9).tasks
     assert (task.payload, task.metadata) == (b"p", {"schedule": "s"})
-    assert task.deliver_at_us == log.now_us - 5
+    assert task.deliver_at_us == log.wall_us - 5
     assert stored().count == 1
     assert stored().last_us == task.deliver_at_us
     assert stored().next_us == task.deliver_at_us + MINUTE_US
     assert audit(machine.store) == []
 
     # Setting the same schedule again neither restarts the interval nor cancels a pause.
-    log.now_us += MINUTE_US // 2
+    log.wall_us += MINUTE_US // 2
     paused = pb.Schedule()
     paused.CopyFrom(stored().plan)
     paused.paused = True
     log.execute_command(machine, commands.set("n", "s", paused))
     assert stored().next_us is None
-    again = validate_plan(pb.Schedule(every_ms=60_000), stored().plan, log.now_us)
+    again = validate_plan(pb.Schedule(every_ms=60_000), stored().plan, log.wall_us)
     assert again.paused
     assert again.anchor_us == plan.anchor_us
 
@@ -513,7 +513,7 @@ def test_last_occurrence_of_a_long_outage_takes_few_evaluations(monkeypatch: pyt
 
 def test_deleting_a_namespace_deletes_its_schedules_in_bounded_steps(tmp_path: Path) -> None:
     log, machine, replica = TaskLog(), opened(tmp_path / "state"), opened(tmp_path / "replica")
-    plan = validate_plan(pb.Schedule(every_ms=60_000), None, log.now_us)
+    plan = validate_plan(pb.Schedule(every_ms=60_000), None, log.wall_us)
     sets = [ScheduleCommands(log.builder).set("n", str(number), plan) for number in range(1_500)]
     for commands in (sets[::2], sets[1::2], [log.builder.delete_namespace("n")]):
         (results,) = machine.apply([log.add(*commands)])

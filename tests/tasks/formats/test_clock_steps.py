@@ -42,9 +42,9 @@ def test_steps_are_bounded() -> None:
 
 
 def test_clock_step_shifts_future_times_but_not_past_times(tmp_path: Path) -> None:
-    machine, log = opened(tmp_path / "state"), TaskLog()
+    machine, log = opened(tmp_path / "state", offset_us=0), TaskLog(offset_us=0)
     (before,) = log.create(machine, [NewTask("n", tts_ms=5_000)]).ids
-    log.now_us += 1_000_000
+    log.wall_us += 1_000_000
     machine.apply([log.add(log.builder.set_clock(-2 * HOUR_US))])
     machine.close()
     machine.open()
@@ -59,13 +59,13 @@ def test_clock_step_shifts_future_times_but_not_past_times(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("step_us", [-2 * HOUR_US, 2 * HOUR_US])
 def test_clock_step_neither_hides_a_due_task_nor_misstates_its_wait(tmp_path: Path, step_us: int) -> None:
-    machine, log = opened(tmp_path / "state"), TaskLog()
+    machine, log = opened(tmp_path / "state", offset_us=0), TaskLog(offset_us=0)
     log.create(
         machine, [NewTask("delayed", tts_ms=5_000), NewTask("timed", deliver_at_us=START_US + HOUR_US)]
     )
-    log.now_us += 4 * HOUR_US
+    log.wall_us += 4 * HOUR_US
     machine.apply([log.add(log.builder.set_clock(step_us))])
-    reader, now_us = TaskReader(machine.store), log.now_us + step_us
+    reader, now_us = TaskReader(machine.store), log.wall_us + step_us
     expected = {"delayed": now_us - (4 * HOUR_US - 5_000_000), "timed": START_US + HOUR_US}
     assert {name: reader.due_since_us(name, now_us) for name in expected} == expected
     assert reader.first_dues_us() == expected

@@ -12,7 +12,7 @@ import pytest
 
 from tests.samples import more_seeds
 from tests.tasks.audit import audit
-from tests.tasks.task_log import TaskLog, opened
+from tests.tasks.task_log import TaskLog, opened, read_due
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.clock_steps import ClusterMoment
@@ -21,7 +21,6 @@ from z4sql.tasks.formats.record import FINISHED, State
 from z4sql.tasks.ordering import cache
 from z4sql.tasks.ordering.batches import UNREPORTED_BATCH_US
 from z4sql.tasks.ordering.cache import LaneCache
-from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.ordering.gates import is_left_closed
 from z4sql.tasks.ordering.lanes import Lane, all_lanes
 from z4sql.tasks.reading.reader import TaskReader
@@ -40,11 +39,11 @@ class Driver:
         self.namespaces: dict[str, str] = {}
 
     def apply(self, command: bytes) -> bytes:
-        self.log.now_us += 1_000
+        self.log.wall_us += 1_000
         return self.log.execute_command(self.machine, command)
 
     def create(self, namespace: str = "n", **fields: Any) -> str:
-        self.log.now_us += 1_000
+        self.log.wall_us += 1_000
         task_id = self.log.create(self.machine, [NewTask(namespace, **fields)]).ids[0]
         self.namespaces[task_id] = namespace
         return task_id
@@ -58,12 +57,14 @@ class Driver:
         return task
 
     def lease(self, *task_ids: str) -> bool:
-        dues = [Due(task.task_key, task.next_attempt_at_us or 0, 0, None) for task in map(self.get, task_ids)]
+        dues = [read_due(self.machine, task.task_key) for task in map(self.get, task_ids)]
         return any(lease_outcome(self.apply(self.commands.lease("w", 1 << 60, dues))))
 
     def settle(self, task_id: str, kind: SettleKind) -> None:
         task = self.get(task_id)
-        self.apply(self.commands.settle([Settlement(task.task_key, task.lease_token, kind, self.log.now_us)]))
+        self.apply(
+            self.commands.settle([Settlement(task.task_key, task.lease_token, kind, self.log.monotonic_us)])
+        )
 
     def run(self, task_id: str, kind: SettleKind = SettleKind.ACK) -> str:
         assert self.lease(task_id)
@@ -112,9 +113,9 @@ def test_batch_is_deleted_after_its_report_or_a_day_or_with_its_namespace(driver
     callback = driver.run(driver.create(after_batch="b"))
     driver.retire(callback)
     first, _ = driver.batches()
-    assert first.is_up_to_date(None, ClusterMoment(driver.log.now_us, driver.log.now_us))
-    driver.log.now_us += UNREPORTED_BATCH_US
-    assert not first.is_up_to_date(None, ClusterMoment(driver.log.now_us, driver.log.now_us))
+    assert first.is_up_to_date(None, ClusterMoment(driver.log.monotonic_us, driver.log.wall_us))
+    driver.log.wall_us += UNREPORTED_BATCH_US
+    assert not first.is_up_to_date(None, ClusterMoment(driver.log.monotonic_us, driver.log.wall_us))
     driver.apply(driver.commands.refresh_lanes([first.key[1:]]))
     assert [lane.text for lane in driver.batches()] == ["d"]
     assert driver.apply(driver.log.builder.delete_namespace("n")) == b"\1"

@@ -21,9 +21,11 @@ def test_grouped_task_is_not_counted_as_due_during_its_backoff(tmp_path: Path) -
     with closing(opened(tmp_path / "state")) as machine:
         (task_id,) = log.create(machine, [NewTask("n", group="g")]).ids
         task_key = id_key("n", task_id)
-        lease = commands.lease("worker", log.now_us + MINUTE_US, [Due(task_key, log.now_us, 0, None)])
+        lease = commands.lease(
+            "worker", log.monotonic_us + MINUTE_US, [Due(task_key, log.monotonic_us, 0, None)]
+        )
         (token,) = lease_outcome(log.execute_command(machine, lease))
-        retry_us = log.now_us + MINUTE_US
+        retry_us = log.monotonic_us + MINUTE_US
         log.execute_command(
             machine, commands.settle([Settlement(task_key, token, SettleKind.NACK, retry_us)])
         )
@@ -37,11 +39,11 @@ def test_grouped_task_is_not_counted_as_due_during_its_backoff(tmp_path: Path) -
 def test_expiry_of_a_blocked_task_is_not_a_due_time(tmp_path: Path) -> None:
     log = TaskLog()
     with closing(opened(tmp_path / "state")) as machine:
-        first_us = log.now_us + 2 * MINUTE_US
+        first_us = log.wall_us + 2 * MINUTE_US
         member = NewTask("n", batch="b", deliver_at_us=first_us)
-        callback = NewTask("n", after_batch="b", expire_at_us=log.now_us + MINUTE_US)
+        callback = NewTask("n", after_batch="b", expire_at_us=log.wall_us + MINUTE_US)
         log.create(machine, [member, callback])
 
         reader = DueReader(machine.store)
-        assert reader.first_waiting_us(b"n") == first_us
-        assert reader.first_waiting_by_namespace() == {b"n": first_us}
+        assert reader.first_waiting_us(b"n") == first_us - log.offset_us
+        assert reader.first_waiting_by_namespace() == {b"n": first_us - log.offset_us}

@@ -49,7 +49,7 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
     reader = TaskReader(machine.store)
     known = reader.archive(namespace) or pb.Archive()
     # Give the following commands a later timestamp than every finished task.
-    history.log.now_us += 1
+    history.log.wall_us += 1
     touched = history.log.builder.set_archive(namespace, known.revision, pb.Archive(after=known.after))
     assert history.log.execute_command(machine, touched) == SET
     assert history.log.execute_command(machine, touched) != SET, "a stale revision must be rejected"
@@ -75,7 +75,7 @@ def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) ->
 
     To replay one seed, run: pytest tests/tasks/tables/test_archives.py -k '[SEED]'
     """
-    machine = opened(tmp_path / "state")
+    machine = opened(tmp_path / "state", offset_us=0)
     history = History(seed, machine, max_commands=1)
     archived: dict[str, list[Finished]] = {name: [] for name in NAMESPACES}
     expected: dict[str, set[Finished]] = {name: set() for name in NAMESPACES}
@@ -83,7 +83,7 @@ def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) ->
         archive(history, machine, name, 1)
     for _ in range(220):
         before = {name: finished(machine, name) for name in NAMESPACES}
-        history.log.now_us += 1
+        history.log.wall_us += 1
         history.grow(1)
         for name in NAMESPACES:
             expected[name] |= finished(machine, name)
@@ -109,12 +109,12 @@ def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) ->
 
 
 def test_copies_of_redriven_tasks_are_deleted_when_archive_is_removed(tmp_path: Path) -> None:
-    machine = opened(tmp_path / "state")
+    machine = opened(tmp_path / "state", offset_us=0)
     history = History(1, machine, max_commands=1)
     archive(history, machine, "a", 1)
     history.grow(200)
     archive(history, machine, "a", 10_000)
-    history.log.now_us += 1
+    history.log.wall_us += 1
     state = TaskReader(machine.store).archive("a")
     assert state is not None
     assert (
@@ -130,7 +130,7 @@ class ArchivedNamespace:
     """A test driver for the namespace ``a`` of a task state machine, with archiving enabled."""
 
     def __init__(self, machine: TaskMachine) -> None:
-        self.machine, self.log, self.reader = machine, TaskLog(), TaskReader(machine.store)
+        self.machine, self.log, self.reader = machine, TaskLog(offset_us=0), TaskReader(machine.store)
         self.life = LifecycleCommands(self.log.builder)
         self.apply(self.log.builder.set_archive("a", 0, pb.Archive()))
 
@@ -139,11 +139,11 @@ class ArchivedNamespace:
         return self.machine.apply([self.log.add(*commands)])[0][-1]
 
     def build_change(self, task_id: str, kind: ChangeKind, payload: bytes | None = None) -> bytes:
-        self.log.now_us += 1
+        self.log.wall_us += 1
         return self.life.change_task(TaskChange(id_key("a", task_id), kind, payload=payload))
 
     def build_range(self, kind: RangeKind) -> bytes:
-        self.log.now_us += 1
+        self.log.wall_us += 1
         return self.life.change_tasks(RangeChange(*task_key_range("a", 0, 1 << 62), kind))
 
     def archive(self, limit: int) -> list[bytes]:
@@ -151,7 +151,7 @@ class ArchivedNamespace:
 
         A task that finished several times counts once for each time.
         """
-        self.log.now_us += 1
+        self.log.wall_us += 1
         self.apply(
             self.log.builder.set_limit("other", "k", max_concurrency=1)
         )  # Advances the machine's clock.
@@ -171,7 +171,7 @@ class ArchivedNamespace:
 def test_copies_of_redriven_tasks_count_toward_quotas(
     tmp_path: Path, limit: dict[str, int], release: str
 ) -> None:
-    with closing(opened(tmp_path / "state")) as machine:
+    with closing(opened(tmp_path / "state", offset_us=0)) as machine:
         space = ArchivedNamespace(machine)
         build = space.log.builder
         (task_id,) = space.log.create(machine, [NewTask("a", payload=bytes(9_998))]).ids
@@ -204,7 +204,10 @@ def test_archive_has_the_payload_of_each_finish(tmp_path: Path, seed: int) -> No
     The task is repeatedly canceled, redriven and given a new payload, and is finally removed, while the
     archiver lags behind.
     """
-    with closing(opened(tmp_path / "state")) as machine, closing(opened(tmp_path / "replica")) as replica:
+    with (
+        closing(opened(tmp_path / "state", offset_us=0)) as machine,
+        closing(opened(tmp_path / "replica", offset_us=0)) as replica,
+    ):
         chance, space = random.Random(seed), ArchivedNamespace(machine)
         space.apply(space.log.builder.set_quota("a", max_tasks=1_000))
         expected, archived = [chance.randbytes(5_000)], []
@@ -228,7 +231,7 @@ def test_archive_has_the_payload_of_each_finish(tmp_path: Path, seed: int) -> No
 
 
 def test_redrive_of_a_range_copies_a_bounded_size_in_one_command(tmp_path: Path) -> None:
-    with closing(opened(tmp_path / "state")) as machine:
+    with closing(opened(tmp_path / "state", offset_us=0)) as machine:
         space = ArchivedNamespace(machine)
         for _ in range(6):
             space.log.create(machine, [NewTask("a", payload=bytes(1 << 20))])

@@ -30,7 +30,7 @@ class Bench:
     def run(
         self, command: bytes, user: str = "ada", reason: str = "", call: bytes = b"", kind: str = ""
     ) -> bytes:
-        self.log.now_us += 1
+        self.log.wall_us += 1
         author = pb.Command(author=pb.Author(user=user, reason=reason, call=call, kind=kind))
         return self.log.execute_command(self.machine, command + author.SerializeToString())
 
@@ -186,11 +186,11 @@ def test_busy_tenant_evicts_only_its_own_rows_of_the_same_kind(
 def test_rows_expire_after_90_days_with_their_bookkeeping(bench: Bench) -> None:
     bench.create(*[NewTask("a", unique_key="k")] * 2)
     bench.run(bench.build.set_namespace("a", SettingsChange(paused=True)))
-    bench.log.now_us += history.RETENTION_US
+    bench.log.wall_us += history.RETENTION_US
     bench.run(bench.build.set_namespace("a", SettingsChange(paused=False)))
     for remaining in (["resumed"], []):
-        expired = list(bench.reader.history().find_expired(bench.log.now_us))
+        expired = list(bench.reader.history().find_expired(bench.log.monotonic_us))
         bench.run(bench.build.record_changes(expired=expired * 2))
         assert [row["kind"] for row in bench.read()] == remaining
-        bench.log.now_us += history.RETENTION_US
+        bench.log.wall_us += history.RETENTION_US
     assert len(bench.list_keys()) == 3, "only the position of each owner and kind remains"

@@ -26,7 +26,7 @@ class Queue:
         assert change_outcome(self.log.execute_command(self.machine, command)).problem is None
 
     def confirm_everything(self, namespace: str) -> None:
-        self.log.now_us += 1
+        self.log.wall_us += 1
         self.log.execute_command(self.machine, self.log.builder.confirm_finished(namespace, b"\xff" * 8))
 
 

@@ -86,7 +86,7 @@ def test_deleting_namespace_removes_all_its_keys(tmp_path: Path) -> None:
     retained = [NewTask("n", unique_key=f"k{at}", unique_for_ms=10**9, limit_key="l") for at in range(1_500)]
     log.create(machine, retained)
     log.execute_command(machine, build.set_limit("n", "other key", max_concurrency=4))
-    plan = validate_plan(pb.Schedule(every_ms=5_000), None, log.now_us)
+    plan = validate_plan(pb.Schedule(every_ms=5_000), None, log.wall_us)
     log.execute_command(machine, ScheduleCommands(build).set("n", "s", plan))
     assert log.execute_command(machine, build.delete_namespace("n")) == b"\0", "it has tasks"
     lo, hi = task_key_range("n", 0, 1 << 62)
@@ -102,7 +102,7 @@ def test_deleting_namespace_removes_all_its_keys(tmp_path: Path) -> None:
     assert left == set()
     assert audit(machine.store) == []
     # The next task recreates the namespace, even within the same entry.
-    log.now_us += 1
+    log.wall_us += 1
     create = build.create_tasks([NewTask("n")]).data or b""
     purge = life.change_tasks(RangeChange(lo, hi, RangeKind.PURGE))
     machine.apply([log.add(create, purge, build.delete_namespace("n"), create)])

@@ -37,12 +37,12 @@ _NAMES = (Extra.UNIQUE_KEY, Extra.GROUP, Extra.LIMIT_KEY, Extra.BATCH, Extra.AFT
 
 @pytest.fixture
 def log() -> TaskLog:
-    return TaskLog()
+    return TaskLog(offset_us=0)
 
 
 @pytest.fixture
 def machine(tmp_path: Path, log: TaskLog) -> Iterator[TaskMachine]:
-    machine = opened(tmp_path / "state")
+    machine = opened(tmp_path / "state", offset_us=0)
     catch_up(machine, log)
     yield machine
     machine.close()
@@ -79,8 +79,8 @@ def test_index_finds_the_tasks_of_a_scan_through_a_backfill_restarts_and_snapsho
     """The witness applies one entry at a time, and the other machine applies groups of entries."""
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
     monkeypatch.setattr(indexing, "BULK_STEP_ITEMS", 5)
-    witness = opened(tmp_path / "witness")
-    machine = opened(tmp_path / "state")
+    witness = opened(tmp_path / "witness", offset_us=0)
+    machine = opened(tmp_path / "state", offset_us=0)
     log = RandomLog(seed, witness, NEWEST)
     chooser = random.Random(seed)
     seen: Counter[str] = Counter()
@@ -157,7 +157,7 @@ def test_follower_indexes_a_pending_task_in_the_batch_that_creates_it(
     log.create(machine, [NewTask("n", payload=json.dumps([0] * 2_000).encode())])
     assert count_pending(machine.store)
     catch_up(machine, log)
-    with closing(opened(tmp_path / "follower")) as follower:
+    with closing(opened(tmp_path / "follower", offset_us=0)) as follower:
         follower.apply(log.entries)
         assert TaskReader(follower.store).state_hash() == TaskReader(machine.store).state_hash()
 
@@ -190,7 +190,7 @@ def test_values_that_collide_under_one_secret_do_not_collide_under_another() -> 
 
 
 def test_costly_payloads_do_not_delay_the_end_of_a_backfill(tmp_path: Path) -> None:
-    machine, log = opened(tmp_path / "state"), TaskLog()
+    machine, log = opened(tmp_path / "state", offset_us=0), TaskLog(offset_us=0)
     costly = NewTask("attacker", payload=json.dumps([0] * 10_000).encode())
     log.create(machine, [*[costly] * 20, NewTask("the.victim", {"to": "ana"})])
     for _ in range(2):
@@ -214,7 +214,7 @@ def test_state_does_not_depend_on_a_deleted_value_once_it_is_erased(
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
     before, after = set(), set()
     for value in ("ana", "bob"):
-        machine, log = opened(tmp_path / value), TaskLog()
+        machine, log = opened(tmp_path / value, offset_us=0), TaskLog(offset_us=0)
         life = LifecycleCommands(log.builder)
         catch_up(machine, log)
         ids = log.create(machine, [NewTask("n", {"to": str(each)}) for each in (value, *range(40))]).ids

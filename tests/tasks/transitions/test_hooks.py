@@ -11,14 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tasks.audit import audit
-from tests.tasks.task_log import TaskLog, opened
+from tests.tasks.task_log import TaskLog, opened, read_due
 from z4sql.proto.fields import HOLD_KEY, MAX_METADATA_BYTES, MAX_METADATA_PAIRS
 from z4sql.proto.hooks import build_hook_metadata
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, Task, id_key, task_key_range
 from z4sql.tasks.formats.record import MAX_LAST_ERROR_BYTES, State, metadata_json
-from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, TaskChange, change_outcome
@@ -32,7 +31,7 @@ class Driver:
         self.reader, self.commands = TaskReader(self.machine.store), LifecycleCommands(self.log.builder)
 
     def run(self, command: bytes) -> bytes:
-        self.log.now_us += 1
+        self.log.wall_us += 1
         return self.log.execute_command(self.machine, command)
 
     def set_hook(self, namespace: str, *, is_on: bool = True) -> None:
@@ -45,8 +44,8 @@ class Driver:
     def kill_tasks(self, namespace: str) -> None:
         """Make the scheduled tasks dead. Each item and the whole command are repeated."""
         waiting = [task for task in self.list_tasks(namespace) if task.state is State.SCHEDULED]
-        dues = [Due(task.task_key, task.next_attempt_at_us, 0, None) for task in waiting]
-        tokens = lease_outcome(self.run(self.commands.lease("w", self.log.now_us + 1_000, dues)))
+        dues = [read_due(self.machine, task.task_key) for task in waiting]
+        tokens = lease_outcome(self.run(self.commands.lease("w", self.log.monotonic_us + 1_000, dues)))
         assert tokens and all(tokens)
         items = [
             Settlement(due.task_key, token, SettleKind.DEAD, error="no luck ö")
@@ -78,7 +77,7 @@ def test_hook_has_the_payload_and_the_context_of_a_deleted_task(driver: Driver, 
     task = NewTask("n", metadata, payload, tts_seconds=86_400, **options)
     (task_id,) = driver.log.create(driver.machine, [task]).ids
     driver.set_hook("n")
-    driver.change("n", task_id, ChangeKind.RESCHEDULE, driver.log.now_us)
+    driver.change("n", task_id, ChangeKind.RESCHEDULE, driver.log.wall_us)
     driver.kill_tasks("n")
     driver.change("n", task_id, ChangeKind.REMOVE)
     (hook,) = driver.list_tasks("n.on_dead")
@@ -169,7 +168,7 @@ def test_replicas_agree_on_a_redrive_that_follows_the_cleanup_of_its_unique_key(
     (holder_id,) = driver.log.create(driver.machine, [NewTask("n", unique_key="k", unique_for_ms=60_000)]).ids
     driver.kill_tasks("n")
     driver.run(driver.commands.retire([id_key("n", holder_id)], []))
-    driver.log.now_us += 120_000_000
+    driver.log.wall_us += 120_000_000
     driver.run(driver.commands.refresh_lanes(()))
     assert driver.reader.find_id("n", "k") is None
     driver.change("n", dead_id, ChangeKind.REDRIVE)

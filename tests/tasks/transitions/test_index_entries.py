@@ -64,9 +64,9 @@ class DerivingTaskTable(TaskTable):
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_bulk_creates_leases_and_acks_write_the_derived_index_entries(tmp_path: Path, seed: int) -> None:
-    fast = opened(tmp_path / "fast")
+    fast = opened(tmp_path / "fast", offset_us=0)
     with patch("z4sql.tasks.transitions.state.TaskTable", DerivingTaskTable):
-        deriving = opened(tmp_path / "deriving")
+        deriving = opened(tmp_path / "deriving", offset_us=0)
     table = deriving.tables.tasks
     assert isinstance(table, DerivingTaskTable)
     table.derived = Counter()

@@ -14,6 +14,7 @@ import pytest
 from raftcore.core.errors import Stalled
 from raftcore.storage.kv import Batch, Store
 from tests.tasks.audit import audit
+from tests.tasks.clock_offset import OFFSET_US
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.builder import CommandBuilder
@@ -50,14 +51,14 @@ MINUTE_US = 60_000_000
 class Bench:
     """A test driver that holds a task state machine, its log, and a builder for the commands of a leader."""
 
-    def __init__(self, path: Path) -> None:
-        self.machine = opened(path)
-        self.log = TaskLog()
+    def __init__(self, path: Path, offset_us: int) -> None:
+        self.machine = opened(path, offset_us=offset_us)
+        self.log = TaskLog(offset_us=offset_us)
         self.life = LifecycleCommands(self.log.builder)
 
     @property
-    def now_us(self) -> int:
-        return self.log.now_us
+    def monotonic_us(self) -> int:
+        return self.log.monotonic_us
 
     def create(self, **fields: Any) -> str:
         return self.log.create(self.machine, [NewTask("n", **fields)]).ids[0]
@@ -68,12 +69,12 @@ class Bench:
         return task
 
     def due(self) -> list[Due]:
-        return DueReader(self.machine.store).due(b"n", after=None, until_us=self.now_us, limit=1_000)
+        return DueReader(self.machine.store).due(b"n", after=None, until_us=self.monotonic_us, limit=1_000)
 
     def lease(self, until_us: int | None = None) -> list[int]:
         """Lease all due tasks that are not already leased, and return the tokens."""
         takes = [due for due in self.due() if not due.lease_token]
-        until_us = self.now_us + MINUTE_US if until_us is None else until_us
+        until_us = self.monotonic_us + MINUTE_US if until_us is None else until_us
         return lease_outcome(self.execute_command(self.life.lease("w", until_us, takes)))
 
     def settle(self, task_id: str, token: int, kind: SettleKind, **fields: Any) -> SettleOutcome:
@@ -89,9 +90,9 @@ class Bench:
         return self.log.execute_command(self.machine, command)
 
 
-@pytest.fixture
-def bench(tmp_path: Path) -> Iterator[Bench]:
-    created = Bench(tmp_path / "state")
+@pytest.fixture(params=[OFFSET_US, 0], ids=["different_clocks", "equal_clocks"])
+def bench(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Bench]:
+    created = Bench(tmp_path / "state", request.param)
     yield created
     assert audit(created.machine.store) == []
     created.machine.close()
@@ -104,7 +105,7 @@ def test_progress_and_large_result_are_stored_and_pass_the_audit(bench: Bench, p
     (token,) = bench.lease()
     for lease_token, progress in ((token, b"half"), (token + 1, b"stale"), (token, None)):
         bench.settle(
-            task_id, lease_token, SettleKind.EXTEND, at_us=bench.now_us + MINUTE_US, progress=progress
+            task_id, lease_token, SettleKind.EXTEND, at_us=bench.monotonic_us + MINUTE_US, progress=progress
         )
     for outcome in (SettleOutcome.DONE, SettleOutcome.REPEATED):
         assert bench.settle(task_id, token, SettleKind.ACK, result=result) is outcome
@@ -115,16 +116,16 @@ def test_progress_and_large_result_are_stored_and_pass_the_audit(bench: Bench, p
 class TestLeases:
     def test_task_is_never_leased_early_or_twice(self, bench: Bench) -> None:
         task_id = bench.create(tts_seconds=1)
-        early = Due(bench.get(task_id).task_key, bench.now_us + 1_000_000, 0, None)
+        early = Due(bench.get(task_id).task_key, bench.monotonic_us + 1_000_000, 0, None)
 
         # The token 0 means that the task was not leased.
-        assert lease_outcome(bench.execute_command(bench.life.lease("w", bench.now_us, [early]))) == [0]
+        assert lease_outcome(bench.execute_command(bench.life.lease("w", bench.monotonic_us, [early]))) == [0]
 
-        bench.log.now_us += 1_000_000
+        bench.log.wall_us += 1_000_000
         (token,) = bench.lease()
         assert token
 
-        assert lease_outcome(bench.execute_command(bench.life.lease("w", bench.now_us, [early]))) == [0]
+        assert lease_outcome(bench.execute_command(bench.life.lease("w", bench.monotonic_us, [early]))) == [0]
 
     @pytest.mark.parametrize("offset_us", [-MINUTE_US, 0, MINUTE_US])
     @pytest.mark.parametrize("is_delay", [True, False])
@@ -136,16 +137,18 @@ class TestLeases:
         if is_delay:
             task_id = bench.create(tts_seconds=120)
             reached_us = due_us
+            stored_us = due_us - bench.log.offset_us
         else:
             task_id = bench.create(deliver_at_us=due_us)
             reached_us = due_us - offset_us
-        due = Due(bench.get(task_id).task_key, due_us, 0, None)
+            stored_us = due_us
+        due = Due(bench.get(task_id).task_key, stored_us, 0, None)
         outdated = Due(due.task_key, 0, 0, None)
-        bench.execute_command(bench.log.builder.set_clock(offset_us))
+        bench.execute_command(bench.log.builder.set_clock(bench.log.offset_us + offset_us))
 
         for early_us, is_due in ((1, False), (0, True)):
-            bench.log.now_us = reached_us - early_us
-            command = bench.life.lease("w", bench.now_us + MINUTE_US, [outdated, due, due])
+            bench.log.wall_us = reached_us - early_us
+            command = bench.life.lease("w", bench.monotonic_us + MINUTE_US, [outdated, due, due])
             outdated_token, token, repeated_token = lease_outcome(bench.execute_command(command))
             assert bool(token) == is_due
             assert not outdated_token
@@ -153,20 +156,23 @@ class TestLeases:
 
     def test_lease_extension_overrides_expiry_at_old_deadline(self, bench: Bench) -> None:
         task_id = bench.create()
-        (token,) = bench.lease(bench.now_us + MINUTE_US)
-        bench.log.now_us += MINUTE_US
-        assert bench.settle(task_id, token, SettleKind.EXTEND, at_us=bench.now_us + 1) == SettleOutcome.DONE
+        (token,) = bench.lease(bench.monotonic_us + MINUTE_US)
+        bench.log.wall_us += MINUTE_US
+        assert (
+            bench.settle(task_id, token, SettleKind.EXTEND, at_us=bench.monotonic_us + 1)
+            == SettleOutcome.DONE
+        )
         for kind in (SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD):
-            assert bench.settle(task_id, token, kind, at_us=bench.now_us) == SettleOutcome.STALE
-        bench.log.now_us += 1
-        again_us = bench.now_us + 5
+            assert bench.settle(task_id, token, kind, at_us=bench.monotonic_us) == SettleOutcome.STALE
+        bench.log.wall_us += 1
+        again_us = bench.monotonic_us + 5
         outcome = bench.settle(task_id, token, SettleKind.LEASE_EXPIRED, at_us=again_us)
-        assert (outcome, bench.get(task_id).next_attempt_at_us) == (SettleOutcome.DONE, again_us)
+        assert (outcome, bench.get(task_id).next_attempt_at_us) == (SettleOutcome.DONE, bench.log.wall_us + 5)
 
     def test_duplicate_ack_is_reported_as_repeated_and_changes_nothing(self, bench: Bench) -> None:
         task_id = bench.create()
         (previous,) = bench.lease()
-        bench.settle(task_id, previous, SettleKind.NACK, at_us=bench.now_us)
+        bench.settle(task_id, previous, SettleKind.NACK, at_us=bench.monotonic_us)
         (token,) = bench.lease()
 
         item = Settlement(bench.get(task_id).task_key, token, SettleKind.ACK)
@@ -175,13 +181,13 @@ class TestLeases:
 
         done = bench.get(task_id)
         for _ in range(2):
-            bench.log.now_us += MINUTE_US
+            bench.log.wall_us += MINUTE_US
             assert bench.settle(task_id, token, SettleKind.ACK) == SettleOutcome.REPEATED
             assert bench.settle(task_id, token, SettleKind.ACK, error="words") == SettleOutcome.REPEATED
 
         # Any other settlement of this lease, and an ack of any other lease, is stale.
         for kind in set(SettleKind) - {SettleKind.ACK}:
-            assert bench.settle(task_id, token, kind, at_us=bench.now_us) == SettleOutcome.STALE
+            assert bench.settle(task_id, token, kind, at_us=bench.monotonic_us) == SettleOutcome.STALE
         for other in (0, previous, token + 1):
             assert bench.settle(task_id, other, SettleKind.ACK) == SettleOutcome.STALE
         assert bench.get(task_id) == done
@@ -205,9 +211,11 @@ class TestLeases:
 
     def test_task_is_expired_instead_of_leased_after_its_expiry_time(self, bench: Bench) -> None:
         task_id = bench.create(deliver_at_us=START_US + 1, expire_at_us=START_US + 2)
-        bench.log.now_us = START_US + 1
-        assert bench.due() == [Due(bench.get(task_id).task_key, START_US + 1, 0, START_US + 2, 0)]
-        bench.log.now_us = START_US + 2
+        bench.log.wall_us = START_US + 1
+        assert bench.due() == [
+            Due(bench.get(task_id).task_key, START_US + 1, 0, START_US + 2, bench.log.offset_us)
+        ]
+        bench.log.wall_us = START_US + 2
         assert bench.lease() == [0]
         retired = retire_outcome(bench.execute_command(bench.life.retire([], [bench.get(task_id).task_key])))
         assert (retired.expired, bench.get(task_id).state) == (1, State.EXPIRED)
@@ -221,8 +229,8 @@ class TestLeases:
     )
     def test_expiry_follows_the_wall_clock(self, bench: Bench, offset_us: int, state: State) -> None:
         task_id = bench.create(deliver_at_us=START_US + 1, expire_at_us=START_US + 2 * MINUTE_US)
-        bench.execute_command(bench.log.builder.set_clock(offset_us))
-        bench.log.now_us = START_US + 2 * MINUTE_US - offset_us // 2
+        bench.execute_command(bench.log.builder.set_clock(bench.log.offset_us + offset_us))
+        bench.log.wall_us = START_US + 2 * MINUTE_US - offset_us // 2
         bench.execute_command(bench.life.retire([], [bench.get(task_id).task_key]))
         assert bench.get(task_id).state is state
 
@@ -230,9 +238,9 @@ class TestLeases:
         task_id = bench.create()
         long = "ü" * 5_000
         takes = bench.due()
-        (token,) = lease_outcome(bench.execute_command(bench.life.lease(long, bench.now_us + 1, takes)))
+        (token,) = lease_outcome(bench.execute_command(bench.life.lease(long, bench.monotonic_us + 1, takes)))
         assert bench.get(task_id).lease_owner == "ü" * 127
-        bench.settle(task_id, token, SettleKind.NACK, at_us=bench.now_us, error=long)
+        bench.settle(task_id, token, SettleKind.NACK, at_us=bench.monotonic_us, error=long)
         assert bench.get(task_id).last_error == "ü" * 512
         # A lone surrogate is invalid Unicode, but an error message must not cause the settlement to fail.
         (token,) = bench.lease()
@@ -247,10 +255,10 @@ class TestRequestIds:
         assert first.problem is None
         assert first.task_key == id_key("n", task_id)
 
-        bench.log.now_us += WINDOW_US - 1
+        bench.log.wall_us += WINDOW_US - 1
         assert bench.change(task_id, ChangeKind.REMOVE, "r") == first
 
-        bench.log.now_us += 1
+        bench.log.wall_us += 1
         assert bench.change(task_id, ChangeKind.REMOVE, "r") == ChangeResult(None, ChangeProblem.NOT_FOUND)
 
     def test_request_id_conflicts_when_reused_for_different_request(self, bench: Bench) -> None:
@@ -388,11 +396,11 @@ def test_cursor_precedes_tasks_due_at_its_time(bench: Bench) -> None:
     for offset in (1, 2, 2, 3):
         bench.create(deliver_at_us=START_US + offset)
     reader = DueReader(bench.machine.store)
-    cursor = cursor_before(b"n", START_US + 2)
-    found = reader.due(b"n", after=cursor, until_us=START_US + 2, limit=9)
+    cursor = cursor_before(b"n", bench.monotonic_us + 2)
+    found = reader.due(b"n", after=cursor, until_us=bench.monotonic_us + 2, limit=9)
     assert [due.next_attempt_at_us - START_US for due in found] == [2, 2]
-    assert reader.find_wake_us(b"\1n", cursor) == START_US + 2
-    assert reader.find_wake_us(b"\1n", found[-1].cursor) == START_US + 3
+    assert reader.find_wake_us(b"\1n", cursor) == bench.monotonic_us + 2
+    assert reader.find_wake_us(b"\1n", found[-1].cursor) == bench.monotonic_us + 3
     assert reader.first_waiting_us(b"nn") is None
 
 
@@ -401,12 +409,12 @@ def test_tasks_finished_at_same_timestamp_are_found_despite_earlier_reads(bench:
     earlier, later = bench.create(deliver_at_us=START_US + 1), bench.create(deliver_at_us=START_US + 2)
     task_keys = [bench.get(task_id).task_key for task_id in (earlier, later)]
     bench.change(later, ChangeKind.CANCEL)
-    assert reader.finished_before(b"n", START_US + 1, 9) == task_keys[1:]
+    assert reader.finished_before(b"n", bench.monotonic_us + 1, 9) == task_keys[1:]
     bench.change(earlier, ChangeKind.CANCEL)
-    assert reader.finished_before(b"n", START_US + 1, 9) == task_keys
-    assert reader.finished_before(b"n", START_US, 9) == []
+    assert reader.finished_before(b"n", bench.monotonic_us + 1, 9) == task_keys
+    assert reader.finished_before(b"n", bench.monotonic_us, 9) == []
     bench.execute_command(bench.life.retire(task_keys, []))
-    assert reader.finished_before(b"n", START_US + 1, 9) == []
+    assert reader.finished_before(b"n", bench.monotonic_us + 1, 9) == []
 
 
 def test_counters_are_unchanged_when_store_rejects_write(
@@ -435,7 +443,7 @@ def test_unknown_operation_kind_halts_the_machine(bench: Bench, kind: str) -> No
     task_id = bench.create()
     (token,) = bench.lease()
     task_key = bench.get(task_id).task_key
-    command = pb.Command(version=NEWEST, stamp_us=bench.now_us)
+    command = pb.Command(version=NEWEST, stamp_us=bench.monotonic_us)
     if kind == "settle":
         command.settle.CopyFrom(pb.Settle(task_keys=[task_key], tokens=[token], kinds=b"\x63", at_us=[0]))
     elif kind == "change_task":
@@ -471,7 +479,7 @@ class TestPauses:
         return settings.paused, settings.paused_until_us
 
     def test_a_pause_ends_at_its_time_or_when_resumed(self, bench: Bench) -> None:
-        until_us = bench.now_us + MINUTE_US
+        until_us = bench.log.wall_us + MINUTE_US
         assert self.change(bench, paused_until_us=until_us) == (True, until_us)
         settings = TaskReader(bench.machine.store).settings("n")
         assert settings is not None

@@ -86,7 +86,11 @@ class Reminders:
     """
 
     def __init__(self, path: Path, seed: int) -> None:
-        self.random, self.log, self.machine = random.Random(seed), TaskLog(), opened(path)
+        self.random, self.log, self.machine = (
+            random.Random(seed),
+            TaskLog(offset_us=0),
+            opened(path, offset_us=0),
+        )
         self.commands = LifecycleCommands(self.log.builder)
         self.tasks: dict[str, Reminder] = {}
         self.holder = ""
@@ -104,7 +108,7 @@ class Reminders:
     def find_unfinished_holder(self) -> Reminder | None:
         """Return the task that holds the key. A request for the key expires a holder that is overdue."""
         holder = self.tasks.get(self.holder)
-        if holder and holder.state is State.SCHEDULED and holder.expire_us <= self.log.now_us:
+        if holder and holder.state is State.SCHEDULED and holder.expire_us <= self.log.wall_us:
             holder.state = State.EXPIRED
         return holder if holder and holder.state in (State.SCHEDULED, State.LEASED) else None
 
@@ -112,7 +116,7 @@ class Reminders:
         return self.random.choice([key for key, task in self.tasks.items() if task.state in states] or [""])
 
     def create(self) -> None:
-        due_us = self.log.now_us + self.random.choice((0, 0, 0, 2)) * DAY_US
+        due_us = self.log.wall_us + self.random.choice((0, 0, 0, 2)) * DAY_US
         new = Reminder(due_us, due_us, self.random.choice((NEVER_US, due_us + DAY_US, due_us + 3 * DAY_US)))
         on_existing = self.random.choice(("skip", "replace", "replace", "replace"))
         task = NewTask("n", deliver_at_us=due_us, unique_key="visit", on_existing=on_existing)
@@ -131,7 +135,7 @@ class Reminders:
 
     def change_by_key(self) -> None:
         kinds = (ChangeKind.RESCHEDULE, ChangeKind.RUN_NOW, ChangeKind.CANCEL, ChangeKind.REMOVE)
-        (kind,), now_us = self.random.choices(kinds, (4, 2, 2, 1)), self.log.now_us
+        (kind,), now_us = self.random.choices(kinds, (4, 2, 2, 1)), self.log.wall_us
         due_us = now_us + self.random.choice((-1, 0, 0, 1, 3)) * DAY_US
         task, expected = self.tasks.get(self.holder), None
         if task is None:
@@ -154,7 +158,7 @@ class Reminders:
         assert change_outcome(self.execute(self.commands.change_task(change))).problem == expected
 
     def run_all_now(self) -> None:
-        now_us = self.log.now_us
+        now_us = self.log.wall_us
         runnable = [
             task for task in self.tasks.values() if task.state is State.SCHEDULED and task.expire_us > now_us
         ]
@@ -191,7 +195,7 @@ class Reminders:
         """Redrive a task in the model, and return False if another task holds its key."""
         if self.find_unfinished_holder():
             return False
-        task, now_us = self.tasks[task_id], self.log.now_us
+        task, now_us = self.tasks[task_id], self.log.wall_us
         if discards_steps:
             task.steps, task.wake_us = [], 0
         task.due_us = now_us if task.state is State.DEAD else max(now_us, task.deliver_us, task.wake_us)
@@ -214,7 +218,7 @@ class Reminders:
     def lease(self) -> None:
         """Offer a task to a worker, as a leader with an outdated view might."""
         if task_id := self.pick(State.SCHEDULED) or self.pick(*REDRIVABLE):
-            task, now_us = self.tasks[task_id], self.log.now_us
+            task, now_us = self.tasks[task_id], self.log.wall_us
             due = Due(self.read(task_id).task_key, task.due_us, 0, None)
             (task.token,) = lease_outcome(self.execute(self.commands.lease("worker", now_us, [due])))
             assert bool(task.token) == (
@@ -227,13 +231,13 @@ class Reminders:
         if task_id := self.pick(State.LEASED):
             task, key = self.tasks[task_id], self.read(task_id).task_key
             task.steps.append(name := f"step {len(task.steps)}")
-            item = Settlement(key, task.token, SettleKind.EXTEND, self.log.now_us, step=pb.Step(name=name))
+            item = Settlement(key, task.token, SettleKind.EXTEND, self.log.wall_us, step=pb.Step(name=name))
             assert settle_outcome(self.execute(self.commands.settle([item]))) == [SettleOutcome.DONE]
 
     def end_attempt(self) -> None:
         if not (task_id := self.pick(State.LEASED)):
             return
-        task, ending, now_us = self.tasks[task_id], self.random.choice([*ENDINGS, "sleep"]), self.log.now_us
+        task, ending, now_us = self.tasks[task_id], self.random.choice([*ENDINGS, "sleep"]), self.log.wall_us
         kind, task.state = ENDINGS[ending]
         if ending == "sleep":
             task.wake_us = now_us + 3 * DAY_US
@@ -256,7 +260,7 @@ class Reminders:
 
     def wait(self) -> None:
         """Let a day pass, usually expire the overdue tasks, and delete the older finished ones."""
-        self.log.now_us += DAY_US
+        self.log.wall_us += DAY_US
         if self.random.random() < 0.7:
             self.execute(self.commands.retire([], [self.read(task_id).task_key for task_id in self.tasks]))
             self.find_unfinished_holder()
@@ -286,7 +290,7 @@ def test_reminder_never_runs_early_or_after_its_cancellation_and_retains_its_ste
     }
 
     for operation in reminders.random.choices(list(weights), list(weights.values()), k=2_500):
-        reminders.log.now_us += 1
+        reminders.log.wall_us += 1
         operation()
         reminders.compare()
 

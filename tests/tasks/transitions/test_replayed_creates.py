@@ -62,7 +62,7 @@ def test_retry_returns_original_result_after_clock_advances(
     with tempfile.TemporaryDirectory() as directory:
         machine, log = opened(Path(directory) / "state"), TaskLog()
         first = create(machine, log, requested, request_id)
-        log.now_us += move_us
+        log.wall_us += move_us
         second = create(machine, log, [again(task) for task in requested], request_id)
         assert second.ids == first.ids
         assert {at: str(problem) for at, problem in second.problems.items()} == {

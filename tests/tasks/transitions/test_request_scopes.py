@@ -42,7 +42,7 @@ def send(log: TaskLog, machine: TaskMachine, kind: str, namespace: str, content:
         command = log.builder.create_tasks(tasks, "nightly").data or b""
     before = read()
     result = log.execute_command(machine, command)
-    log.now_us += 1
+    log.wall_us += 1
     return result, read() != before
 
 

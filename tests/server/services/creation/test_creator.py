@@ -150,7 +150,7 @@ async def compare(rounds: Sequence[Round]) -> None:
         merging, separate = Leader(Path(directory, "merging")), Leader(Path(directory, "separate"))
         try:
             for calls, after_us in rounds:
-                merging.log.now_us = separate.log.now_us = separate.log.now_us + after_us
+                merging.log.wall_us = separate.log.wall_us = separate.log.wall_us + after_us
                 expected = [outcome for call in calls for outcome in await separate.run([call])]
                 assert await merging.run(calls) == expected
             for namespace in ("a", "b", "full"):

@@ -40,7 +40,7 @@ def disable_default_statement_timeout() -> Iterator[None]:
 @pytest.fixture
 def service(tmp_path: Path) -> Iterator[QueryService]:
     """Provide a query service over an empty store."""
-    machine = open_machine(tmp_path / "state")
+    machine = open_machine(tmp_path / "state", offset_us=0)
     created, _ = create_service(machine)
     yield created
     created.close()

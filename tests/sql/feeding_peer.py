@@ -64,7 +64,7 @@ class FeedingPeer:
 @asynccontextmanager
 async def sql_process(folder: Path, **options: Any) -> AsyncIterator[tuple[FeedingPeer, SqlSupervisor]]:
     """Run a minimal peer and its SQL process, and yield both once the process accepts clients."""
-    machine = open_machine(folder / "state")
+    machine = open_machine(folder / "state", offset_us=0)
     peer = FeedingPeer(machine)
     peer.feed = ChangeFeed(peer, folder / "feed", folder / "sql")
     await peer.feed.start()

@@ -79,7 +79,7 @@ def statements(tool: str) -> list[Statement]:
 @contextmanager
 def filled_machine(directory: Path, tool: str = "") -> Iterator[TaskMachine]:
     """Yield a state machine with the tasks for the statements of ``tool``, which most tools share."""
-    machine = open_machine(directory / "state")
+    machine = open_machine(directory / "state", offset_us=0)
     if tool == DBEAVER_TRACE:
         add_traced_tasks(machine)
     else:

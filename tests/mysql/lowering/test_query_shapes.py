@@ -56,7 +56,7 @@ async def z4_outcome(directory: Path, statements: list[str]) -> list[dict[str, A
     """Run ``statements`` on a temporary z4 server without tasks, and return the results like
     `reference_outcome`.
     """
-    machine = open_machine(directory)
+    machine = open_machine(directory, offset_us=0)
     service, _ = create_service(machine)
     connections = ConnectionRegistry()
     front = Front(service, Z4Catalog(), connections, lambda: NOW_US)

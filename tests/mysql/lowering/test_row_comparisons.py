@@ -24,7 +24,7 @@ NAME = "namespace = 'mail'"
 
 @pytest.fixture
 def tasks(tmp_path: Path) -> Iterator[QueryService]:
-    machine = open_machine(tmp_path / "state")
+    machine = open_machine(tmp_path / "state", offset_us=0)
     # Create three tasks at each of four timestamps, so that a page ends between tasks with equal times.
     add_tasks(machine, [NewTask("mail", deliver_at_us=FIRST_US + at // 3 * 1_000_000) for at in range(12)])
     service, _ = create_service(machine)

@@ -26,7 +26,7 @@ BOUND = "namespace = 'mail' AND deliver_at >= '2022-04-16' AND deliver_at < '202
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
-    opened = open_machine(tmp_path_factory.mktemp("answers") / "state")
+    opened = open_machine(tmp_path_factory.mktemp("answers") / "state", offset_us=0)
     add_tasks(opened, [NewTask("mail", {"k": f"é{at % 3}"}, b"p", DAY + at * 1_000_000) for at in range(9)])
     yield opened
     opened.close()

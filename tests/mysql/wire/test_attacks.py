@@ -225,7 +225,7 @@ async def test_functions_are_not_called_after_the_query_times_out(tmp_path: Path
     The engine evaluates these constant calls while it prepares the query, and does not check for interruption
     in that phase.
     """
-    machine = open_machine(tmp_path / "state")
+    machine = open_machine(tmp_path / "state", offset_us=0)
     service, copy = create_service(machine)
     sql = "SELECT " + ", ".join(f"CRC32(SOUNDEX(REPEAT('abcdefg{at}', 60)))" for at in range(3_500))
     with pytest.raises(SqlError) as ended:

@@ -42,7 +42,7 @@ NOW_US = 1_700_000_000 * SECOND_US
 def test_first_due_time_is_reread_only_when_it_may_have_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    machine = open_machine(tmp_path / "state")
+    machine = open_machine(tmp_path / "state", offset_us=0)
     reader = TaskReader(machine.store)
     reads: list[str] = []
     first_due_us = TaskReader.first_due_us
@@ -72,7 +72,7 @@ def test_first_due_time_is_reread_only_when_it_may_have_changed(
 
 
 def test_first_due_cache_evicts_namespaces_that_are_no_longer_requested(tmp_path: Path) -> None:
-    machine = open_machine(tmp_path / "state")
+    machine = open_machine(tmp_path / "state", offset_us=0)
     reader, dues = TaskReader(machine.store), FirstDueCache()
     for minute in range(100):
         dues.since(reader, {f"job{minute}": {}}, NOW_US + minute * 60 * SECOND_US)
@@ -81,7 +81,7 @@ def test_first_due_cache_evicts_namespaces_that_are_no_longer_requested(tmp_path
 
 
 def test_bulk_first_due_times_match_per_namespace_reads(tmp_path: Path) -> None:
-    machine = open_machine(tmp_path / "state")
+    machine = open_machine(tmp_path / "state", offset_us=0)
     history = History(5, machine)
     history.grow(300)
     add_tasks(machine, [NewTask(f"n{n}", {}, b"", NOW_US, priority=n) for n in range(10)])
@@ -93,7 +93,7 @@ def test_bulk_first_due_times_match_per_namespace_reads(tmp_path: Path) -> None:
 
 
 def test_overdue_count_includes_grouped_and_prioritized_tasks(tmp_path: Path) -> None:
-    machine = open_machine(tmp_path / "state")
+    machine = open_machine(tmp_path / "state", offset_us=0)
     reader = TaskReader(machine.store)
     due_us, later_us = NOW_US - SECOND_US, NOW_US + SECOND_US
     add_tasks(machine, [NewTask("mail", {}, b"", due_us)] * 20 + [NewTask("mail", {}, b"", later_us)] * 7)
@@ -129,7 +129,7 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
             return LiveRows([])
 
     monkeypatch.setattr(overview, "_MAX_CACHE_AGE_S", 0.0)
-    machine = open_machine(tmp_path / "state")
+    machine = open_machine(tmp_path / "state", offset_us=0)
     reader = TaskReader(machine.store)
     endpoint = Overview(
         build_context(reader=reader, now_us=NOW_US),

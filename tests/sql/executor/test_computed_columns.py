@@ -10,7 +10,7 @@ from tests.celery_payloads import celery_payload
 from tests.sql.planner_tables import NOW_US
 from tests.sql.scan.cached_scans import observed
 from tests.sql.service import create_service, run_query
-from tests.tasks.task_log import TaskLog
+from tests.tasks.task_log import TaskLog, read_due
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.errors import SqlError
 from z4sql.mysql.parser.grammar import parse
@@ -20,7 +20,6 @@ from z4sql.sql.scan.cache.column_cache import SegmentCache, SegmentSettings
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.keys import encode_suffix, make_sequence, namespace_prefix, parse_id
 from z4sql.tasks.formats.model import NewTask
-from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 BOUND = "namespace LIKE 'shop.%' AND deliver_at >= '1970-01-01'"
@@ -34,7 +33,7 @@ BY_NAME = f"""
 @pytest.fixture(scope="module")
 def tasks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueryService]:
     machine = observed(tmp_path_factory.mktemp("tasks"), SegmentCache(SegmentSettings(min_cached_rows=1)))
-    log = TaskLog(offset_us=0)
+    log = TaskLog()
     life = LifecycleCommands(log.builder)
     typed = [NewTask("shop.greet", payload=b'{"name": "Ada", "n": %d}' % n) for n in (41, 42, 43)]
     celery = NewTask("shop.celery", {"task": "charge"}, celery_payload("Ada", "x" * 5_000))
@@ -42,7 +41,7 @@ def tasks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueryService]:
         kind, error = (SettleKind.DEAD, "declined") if task is celery else (SettleKind.ACK, "")
         due_us, sequence = parse_id(log.create(machine, [task]).ids[0])
         key = namespace_prefix(task.namespace.encode()) + encode_suffix(due_us, sequence)
-        log.execute_command(machine, life.lease("worker", log.wall_us + 10**7, [Due(key, due_us, 0, None)]))
+        log.execute_command(machine, life.lease("worker", log.monotonic_us + 10**7, [read_due(machine, key)]))
         log.wall_us += run_ms * 1_000
         settlement = Settlement(key, make_sequence(machine.applied_index, 0), kind, 0, error, b"")
         log.execute_command(machine, life.settle([settlement]))

@@ -107,12 +107,13 @@ def run_task(world: SearchWorld, choose: random.Random, text: str) -> str:
     )
     (task_id,) = world.log.create(world.machine, [task]).ids
     life, key = LifecycleCommands(world.log.builder), id_key(task.namespace, task_id)
-    lease = life.lease("worker", world.log.wall_us + SECOND_US, [Due(key, due_us, 0, None)])
+    lease = life.lease("worker", world.log.monotonic_us + SECOND_US, [Due(key, due_us, 0, None)])
     world.log.execute_command(world.machine, lease)
     world.log.wall_us += choose.randrange(SECOND_US)
     kind = choose.choice((SettleKind.ACK, SettleKind.DEAD, SettleKind.NACK))
     error, result = ("", choose.choice((b"", b"[1.0]", b"x"))) if kind is SettleKind.ACK else ("no", b"")
-    end = Settlement(key, make_sequence(world.machine.applied_index, 0), kind, due_us, error, result)
+    retry_us = due_us - world.log.offset_us
+    end = Settlement(key, make_sequence(world.machine.applied_index, 0), kind, retry_us, error, result)
     world.log.execute_command(world.machine, life.settle([end]))
     return task_id
 

@@ -52,7 +52,7 @@ class Stage:
 
 @pytest.fixture
 def served(tmp_path: Path) -> Iterator[tuple[QueryService, DirectCopy]]:
-    machine = open_machine(tmp_path / "state")
+    machine = open_machine(tmp_path / "state", offset_us=0)
     service, copy = create_service(machine)
     yield service, copy
     service.close()

@@ -71,7 +71,7 @@ class Server:
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    machine = open_machine(tmp_path / "state")
+    machine = open_machine(tmp_path / "state", offset_us=0)
     service, _ = create_service(machine)
     users, limits = SimpleNamespace(by_name=USERS.get), ResourceLimits(preview_rows=20)
     created = Server(

@@ -38,7 +38,7 @@ class Unplanned(Planner):
 
 class PlannerWorld:
     def __init__(self, folder: Path, day_us: int = DAY) -> None:
-        self.machine = open_machine(folder / "state")
+        self.machine = open_machine(folder / "state", offset_us=0)
         self.ids: list[str] = []
         for offset, name in enumerate(NAMES):
             tasks = [

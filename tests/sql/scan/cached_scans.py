@@ -12,6 +12,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from raftcore.storage.kv import Batch
+from tests.tasks.clock_offset import OFFSET_US, set_initial_offset
 from tests.tasks.life_history import NAMESPACES, SECOND_US
 from tests.tasks.task_log import START_US
 from z4sql.proto.fields import TASK_FIELDS
@@ -53,9 +54,10 @@ class Pending:
     rows: list[Row]
 
 
-def observed(directory: Path, cache: SegmentCache) -> TaskMachine:
+def observed(directory: Path, cache: SegmentCache, *, offset_us: int = OFFSET_US) -> TaskMachine:
     machine = TaskMachine(directory, observer=cache)
     machine.open()
+    set_initial_offset(machine, offset_us)
     return machine
 
 

@@ -11,6 +11,7 @@ from tests.sql.searches import (
     random_payload,
 )
 from tests.sql.service import create_service, run_query
+from tests.tasks.clock_offset import OFFSET_US, set_initial_offset
 from tests.tasks.search_index import catch_up
 from tests.tasks.task_log import TaskLog
 from z4sql.mysql.context import StatementContext
@@ -42,10 +43,11 @@ class Outcome(NamedTuple):
 class SearchWorld:
     """A store with one query service that may use the index, and one that only scans."""
 
-    def __init__(self, directory: Path) -> None:
-        self.cache, self.log = SegmentCache(SegmentSettings(min_cached_rows=16)), TaskLog(offset_us=0)
+    def __init__(self, directory: Path, *, offset_us: int = OFFSET_US) -> None:
+        self.cache, self.log = SegmentCache(SegmentSettings(min_cached_rows=16)), TaskLog(offset_us=offset_us)
         self.machine = TaskMachine(directory, observer=self.cache)
         self.machine.open()
+        set_initial_offset(self.machine, offset_us)
         self.service, _ = create_service(self.machine)
         disabled = frozenset(AccessPath) - {AccessPath.STORE_SCAN}
         self.plain, _ = create_service(self.machine, QuerySettings(disabled_paths=disabled))
@@ -79,10 +81,12 @@ class SearchWorld:
             return
         self._keys.append(key := id_key(task.namespace, task_id))
         if error is not None:
-            due, now_us = Due(key, task.deliver_at_us or 0, 0, None), self.log.wall_us
-            self.log.execute_command(self.machine, self._life.lease("worker", now_us + SECOND_US, [due]))
+            due, monotonic_us = Due(key, task.deliver_at_us or 0, 0, None), self.log.monotonic_us
+            self.log.execute_command(
+                self.machine, self._life.lease("worker", monotonic_us + SECOND_US, [due])
+            )
             nack = Settlement(
-                key, make_sequence(self.machine.applied_index, 0), SettleKind.NACK, now_us, error, b""
+                key, make_sequence(self.machine.applied_index, 0), SettleKind.NACK, monotonic_us, error, b""
             )
             self.log.execute_command(self.machine, self._life.settle([nack]))
 

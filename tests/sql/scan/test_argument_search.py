@@ -89,8 +89,8 @@ def test_substring_search_passes_every_payload_for_each_part_of_its_values() -> 
 async def test_search_without_an_index_parses_only_the_payloads_that_may_match(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, table: str, condition: str
 ) -> None:
-    machine = opened(tmp_path, offset_us=0)
-    TaskLog(offset_us=0).create(
+    machine = opened(tmp_path)
+    TaskLog().create(
         machine, [NewTask("a", {}, b'{"to": "user%d", "sum": %d123.5}' % (n, n)) for n in range(160)]
     )
     monkeypatch.setattr(arguments, "read_arguments", read := Mock(wraps=arguments.read_arguments))
@@ -102,10 +102,8 @@ async def test_search_without_an_index_parses_only_the_payloads_that_may_match(
 
 
 async def test_member_of_finds_exactly_the_task_with_the_value(tmp_path: Path) -> None:
-    machine = opened(tmp_path, offset_us=0)
-    TaskLog(offset_us=0).create(
-        machine, [NewTask("a", payload=json.dumps([value]).encode()) for value in VALUES]
-    )
+    machine = opened(tmp_path)
+    TaskLog().create(machine, [NewTask("a", payload=json.dumps([value]).encode()) for value in VALUES])
     service, _ = create_service(machine)
     values = " UNION ALL ".join(f"SELECT {quote(value)} AS v" for value in VALUES)
     sql = f"SELECT v, argument_values FROM tasks, ({values}) t {WHERE} AND v MEMBER OF (argument_values)"

@@ -41,7 +41,7 @@ PLANS = (
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TaskMachine]:
-    log, machine = TaskLog(offset_us=0), opened(tmp_path_factory.mktemp("schedules") / "state", offset_us=0)
+    log, machine = TaskLog(), opened(tmp_path_factory.mktemp("schedules") / "state")
     build = ScheduleCommands(log.builder)
     for number, (namespace, name) in enumerate(product(NAMESPACES, NAMES)):
         plan = validate_plan(PLANS[number % len(PLANS)], None, log.wall_us)
@@ -165,7 +165,7 @@ async def test_scan_obeys_the_limits_of_its_query(service: QueryService) -> None
 
 
 def test_scan_reads_the_state_at_its_start(tmp_path: Path) -> None:
-    log, machine = TaskLog(offset_us=0), opened(tmp_path / "state", offset_us=0)
+    log, machine = TaskLog(), opened(tmp_path / "state")
     build = ScheduleCommands(log.builder)
     log.execute_command(machine, build.set("n", "old", validate_plan(PLANS[1], None, log.wall_us)))
     batches = ScheduleSource(machine.store, QueryLimits(), ["*"]).scan(

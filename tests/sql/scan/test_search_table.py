@@ -30,13 +30,13 @@ from z4sql.tasks.reading.search import count_pending
 
 @pytest.fixture
 def world(tmp_path: Path) -> Iterator[SearchWorld]:
-    with closing(SearchWorld(tmp_path)) as created:
+    with closing(SearchWorld(tmp_path, offset_us=0)) as created:
         yield created
 
 
 @pytest.fixture(scope="module")
 def orders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SearchWorld]:
-    with closing(SearchWorld(tmp_path_factory.mktemp("orders"))) as created:
+    with closing(SearchWorld(tmp_path_factory.mktemp("orders"), offset_us=0)) as created:
         created.create_orders()
         created.create(NewTask("c", {"k": "x" * 900}, b'[-7, -2.5, true, ""]', FIRST_US, request_id="Once"))
         yield created

@@ -45,7 +45,7 @@ async def test_filter_avoids_the_index_when_many_tasks_are_dead(tmp_path: Path) 
         for _ in range(6):
             ids = log.create(machine, [NewTask("a", deliver_at_us=FIRST_US)] * 1_000).ids
             dues = [Due(id_key("a", one), FIRST_US, 0, None) for one in ids[::6]]
-            log.execute_command(machine, life.lease("worker", log.wall_us + SECOND_US, dues))
+            log.execute_command(machine, life.lease("worker", log.monotonic_us + SECOND_US, dues))
             ends = [
                 Settlement(due.task_key, make_sequence(machine.applied_index, at), SettleKind.DEAD, 0, "no")
                 for at, due in enumerate(dues)

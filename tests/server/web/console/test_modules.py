@@ -212,7 +212,7 @@ async def test_find_matches_arguments_and_metadata_by_the_same_wildcards(
         "an_*": ["an_"],
         "jose*": ["José\n"],
     }
-    machine = open_machine(tmp_path)
+    machine = open_machine(tmp_path, offset_us=0)
     tasks = [NewTask("a", {"other": "z"}, json.dumps([value]).encode()) for value in values]
     tasks += [NewTask("b", {"other": "z", "k": value}) for value in values]
     add_tasks(machine, tasks)

@@ -168,7 +168,7 @@ def test_prefetched_task_waits_beyond_its_lease_but_not_beyond_its_expiry(tmp_pa
     async def check() -> None:
         world = DeliveryWorld(tmp_path / "state", seed=1)
         consumer = await connect(Network(world), credit=2)
-        buffer, wall_us = PrefetchBuffer(consumer._leases), world.clock_us()
+        buffer, wall_us = PrefetchBuffer(consumer._leases), world.wall_us()
         lifetimes_s = (4 * SHORT_LEASE_S, 6 * SHORT_LEASE_S)
         await world.create([NewTask("n", expire_at_us=wall_us + each_s * 10**6) for each_s in lifetimes_s])
         expiring, lasting = await anext(consumer), await anext(consumer)

@@ -387,7 +387,7 @@ def test_canceled_task_does_not_start(tmp_path: Path) -> None:
 def test_waiting_task_can_be_moved_after_a_second(tmp_path: Path) -> None:
     async def scenario(world: DeliveryWorld) -> None:
         worker = await fill_slots_with_slow_tasks(world)
-        moved_id, later_us = worker.waiting_ids[0], world.clock_us() + 3_600 * 10**6
+        moved_id, later_us = worker.waiting_ids[0], world.wall_us() + 3_600 * 10**6
         await asyncio.sleep(1)
         await world.change("n", moved_id, ChangeKind.RESCHEDULE, later_us)
 

@@ -21,7 +21,7 @@ def test_lateness_is_bounded_by_two_commits(tmp_path: Path) -> None:
     async def play() -> None:
         world = DeliveryWorld(tmp_path / "state", 1)
         world.log_delay_s = (LOG_S, LOG_S)
-        begin_us = world.clock_us() + 200_000
+        begin_us = world.wall_us() + 200_000
         worker = Worker(world, ["n"], credit=2 * TASKS, reliable=True)
         await world.create([NewTask("n", deliver_at_us=begin_us + at * 977) for at in range(TASKS)])
         async with asyncio.timeout(60):

@@ -33,7 +33,7 @@ IN_TIME_US = 200_000
 
 async def set_schedule(world: DeliveryWorld, name: str, plan: pb.Schedule) -> None:
     commands = ScheduleCommands(world.builder)
-    await world.execute_command(commands.set("n", name, validate_plan(plan, None, world.clock_us())))
+    await world.execute_command(commands.set("n", name, validate_plan(plan, None, world.wall_us())))
 
 
 def created(world: DeliveryWorld, name: str) -> list[Task]:
@@ -49,7 +49,7 @@ def test_each_occurrence_creates_one_task_across_leader_changes(tmp_path: Path, 
     async def history() -> None:
         world = DeliveryWorld(tmp_path / "state", seed)
         world.busy_share = 0.1
-        started_us = world.clock_us()
+        started_us = world.wall_us()
         for number in range(20):
             every = pb.Schedule(every_ms=1_000 + 700 * number, overlap="all")
             await set_schedule(world, f"every {number}", every)
@@ -69,10 +69,10 @@ def test_each_occurrence_creates_one_task_across_leader_changes(tmp_path: Path, 
             assert times == [anchor_us + every_us * (at + 1) for at in range(len(times))]
             assert len(times) == schedule.count
             assert schedule.next_us is not None
-            assert schedule.next_us > world.clock_us() - IN_TIME_US
+            assert schedule.next_us > world.wall_us() - IN_TIME_US
 
         minutes = [task.deliver_at_us for task in created(world, "cron")]
-        assert len(minutes) == (world.clock_us() - IN_TIME_US) // MINUTE_US - started_us // MINUTE_US
+        assert len(minutes) == (world.wall_us() - IN_TIME_US) // MINUTE_US - started_us // MINUTE_US
         late_us = [task.created_at_us - task.deliver_at_us for task in created(world, "cron")]
         assert min(late_us) >= 0
         assert audit(world.machine.store) == []
@@ -90,7 +90,7 @@ def test_forward_clock_step_is_an_outage_and_backward_step_repeats_nothing(
             plan = pb.Schedule(cron="*/5 * * * *", overlap="all", catch_up=catch_up)
             await set_schedule(world, catch_up, plan)
         # Move the clock to minute three of a five-minute interval.
-        await world.set_clock(8 * MINUTE_US - world.clock_us() % (5 * MINUTE_US))
+        await world.set_clock(8 * MINUTE_US - world.wall_us() % (5 * MINUTE_US))
         await asyncio.sleep(1)
         before = {name: len(created(world, name)) for name in names}
 
@@ -131,13 +131,13 @@ def test_schedules_resume_when_clock_that_was_years_ahead_is_corrected(tmp_path:
             await set_schedule(world, f"meanwhile {name}", plan)
         await asyncio.sleep(301)
         await world.set_clock(-5 * year_us)
-        started_us = world.clock_us()
+        started_us = world.wall_us()
         world.depose()
         await asyncio.sleep(3_600)
         for when in ("before", "meanwhile"):
             for name, count in (("cron", 12), ("every", 12), ("skip", 1)):
                 times = [task.deliver_at_us for task in created(world, f"{when} {name}")]
-                assert sum(started_us < at_us <= world.clock_us() for at_us in times) == count, (when, name)
+                assert sum(started_us < at_us <= world.wall_us() for at_us in times) == count, (when, name)
         assert audit(world.machine.store) == []
 
     run(history())
@@ -173,7 +173,7 @@ def test_unreadable_schedule_does_not_block_others(tmp_path: Path) -> None:
         world = DeliveryWorld(tmp_path / "state", 4)
         plan = pb.Schedule(every_ms=1_000, time_zone="Europe/Atlantis", overlap="all")
         command = pb.SetSchedule(
-            namespace="n", name="lost", plan=plan.SerializeToString(), next_us=world.clock_us()
+            namespace="n", name="lost", plan=plan.SerializeToString(), next_us=world.wall_us()
         )
         await world.execute_command(
             pb.Command(version=OLDEST, stamp_us=world.stamp_us(), set_schedule=command).SerializeToString()
@@ -257,7 +257,7 @@ def test_schedule_misses_no_occurrence_when_set_again_at_its_due_time(tmp_path: 
             schedule = world.reader.schedule("n", "n")
             assert schedule is not None and schedule.next_us is not None
             before_us = world.random.randrange(3_000)
-            await asyncio.sleep(max(schedule.next_us - before_us - world.clock_us(), 0) / 1e6)
+            await asyncio.sleep(max(schedule.next_us - before_us - world.wall_us(), 0) / 1e6)
             await calls.set()
         times = [task.deliver_at_us for task in created(world, "n")]
         assert len(times) > 100 and {b - a for a, b in pairwise(times)} == {1_000_000}
@@ -289,7 +289,7 @@ async def store_unchecked(
 
     The schedule's next occurrence is ``late_s`` seconds in the past, as it would be after an outage.
     """
-    plan.anchor_us = next_us = world.clock_us() - late_s * 1_000_000
+    plan.anchor_us = next_us = world.wall_us() - late_s * 1_000_000
     command = pb.SetSchedule(namespace=namespace, name=name, plan=plan.SerializeToString(), next_us=next_us)
     version = world.cluster_version()
     await world.execute_command(
@@ -328,7 +328,7 @@ def test_many_schedules_of_one_namespace_do_not_delay_another_namespace(tmp_path
     async def history() -> None:
         world = DeliveryWorld(tmp_path / "state", 1)
         commands = ScheduleCommands(world.builder)
-        plan = validate_plan(pb.Schedule(every_ms=2_000, payload=bytes(4_000)), None, world.clock_us())
+        plan = validate_plan(pb.Schedule(every_ms=2_000, payload=bytes(4_000)), None, world.wall_us())
         sets = [commands.set("a", str(number), plan) for number in range(500)]
         await asyncio.gather(*map(world.execute_command, [*sets, commands.set("n", "ticks", plan)]))
         world.log_delay_s = (0.1, 0.1)

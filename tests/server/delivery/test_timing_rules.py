@@ -54,7 +54,7 @@ def test_backlog_older_than_ack_deadline_is_delivered_once(tmp_path: Path) -> No
 
 def test_pause_takes_effect_after_earlier_timed_pause_expired(tmp_path: Path) -> None:
     async def scenario(world: DeliveryWorld) -> None:
-        await world.configure("n", SettingsChange(paused_until_us=world.clock_us() + 30_000_000))
+        await world.configure("n", SettingsChange(paused_until_us=world.wall_us() + 30_000_000))
         await world.create([NewTask("n")])
         worker = Stream(world)
         await asyncio.sleep(29)
@@ -89,7 +89,7 @@ def test_backlog_is_delivered_by_due_time_across_lease_commands(tmp_path: Path) 
     """Each task needs its own command, and older tasks are inserted before the leader's scan position."""
 
     async def scenario(world: DeliveryWorld) -> None:
-        worker, wall_us, expected = Stream(world, credit=0), world.clock_us(), []
+        worker, wall_us, expected = Stream(world, credit=0), world.wall_us(), []
         for ages_s in ([3, 1, 5, 2, 4], [8, 6, 10, 7, 9]):
             ids = await world.create(
                 [NewTask("n", deliver_at_us=wall_us - age_s * 10**6) for age_s in ages_s]

@@ -57,7 +57,7 @@ class CountingWorld(DeliveryWorld):
 
     async def add(self, count: int, delay_s: int, *, by_clock: bool, **fields: Any) -> None:
         due = (
-            {"deliver_at_us": self.clock_us() + delay_s * SECOND_US} if by_clock else {"tts_seconds": delay_s}
+            {"deliver_at_us": self.wall_us() + delay_s * SECOND_US} if by_clock else {"tts_seconds": delay_s}
         )
         for start in range(0, count, 1_000):
             await self.create([NewTask("n", **due | fields)] * min(count - start, 1_000))
@@ -97,7 +97,7 @@ def test_delivered_tasks_and_their_leases_are_not_read_again(
         world = CountingWorld(tmp_path, monkeypatch)
         for delay_s in range(5, 250, 5):
             await world.add(1, delay_s, by_clock=True, **fields)
-        await world.add(DELETED, 1, by_clock=True, expire_at_us=world.clock_us() + 30 * SECOND_US, **fields)
+        await world.add(DELETED, 1, by_clock=True, expire_at_us=world.wall_us() + 30 * SECOND_US, **fields)
 
         world.start_consumer()
         await asyncio.sleep(130)
@@ -147,7 +147,7 @@ def test_scheduler_does_not_read_past_runs_again(tmp_path: Path, monkeypatch: py
         world = CountingWorld(tmp_path, monkeypatch)
         commands = ScheduleCommands(world.builder)
         for number in range(DELETED // 50):
-            plan = pb.Schedule(every_ms=1_000, overlap="all", anchor_us=world.clock_us())
+            plan = pb.Schedule(every_ms=1_000, overlap="all", anchor_us=world.wall_us())
             await world.execute_command(commands.set("other", f"s{number}", plan))
         await asyncio.sleep(51)
         for number in range(1, DELETED // 50):
@@ -168,7 +168,7 @@ def test_reads_without_a_low_watermark_do_not_skip_flushed_tombstones(
 
     async def scenario() -> None:
         world = CountingWorld(tmp_path, monkeypatch)
-        now_us = world.clock_us()
+        now_us = world.wall_us()
         for start in range(0, 2 * DELETED, 1_000):
             await world.create([build_task(start + number, now_us) for number in range(1_000)])
         world.machine.sync()
@@ -185,7 +185,7 @@ def test_reads_without_a_low_watermark_do_not_skip_flushed_tombstones(
 
         before = world.count_skipped()
         assert DueCounter(world).estimate("n", world.monotonic_us()) == 0
-        assert world.reader.count_due("n", world.clock_us(), 1_000) == 0
+        assert world.reader.count_due("n", world.wall_us(), 1_000) == 0
         assert world.reader.first_due_us("n") == later_us
         assert world.reader.first_dues_us()["n"] == later_us
         assert any(list(lanes_in(world.store(), b"\1n", b""))) == bool(field)

@@ -125,7 +125,7 @@ async def take_random_step(
         case 10 if created:
             task_id = random.choice(list(created))
             kind = random.choice([ChangeKind.RUN_NOW, ChangeKind.RESCHEDULE, ChangeKind.REDRIVE])
-            at_us = world.clock_us() + random.randrange(-5_000_000, 5_000_000)
+            at_us = world.wall_us() + random.randrange(-5_000_000, 5_000_000)
             await world.change(created[task_id], task_id, kind, at_us)
         case 11:
             paused = random.random() < 0.5
@@ -143,7 +143,7 @@ async def take_random_step(
 
 def new_task(world: DeliveryWorld, namespace: str) -> NewTask:
     random = world.random
-    now_us = world.clock_us()
+    now_us = world.wall_us()
     offset_us = random.choice([-3_600_000_000, -1_000_000, 0, 50, 3_000, 400_000, 5_000_000])
     deliver_at_us = None if random.random() < 0.3 else now_us + offset_us + random.randrange(1000)
     expire_at_us = now_us + random.randrange(6_000_000, 20_000_000) if random.random() < 0.1 else None

@@ -73,7 +73,7 @@ async def change_all(world: DeliveryWorld, interfere: Callable[[], Awaitable[obj
 
 async def move(world: DeliveryWorld, *ids: str) -> None:
     """Move tasks to random times before or after their original ones."""
-    times_us = {task_id: world.clock_us() + random.randint(-(10**12), 10**12) for task_id in ids}
+    times_us = {task_id: world.wall_us() + random.randint(-(10**12), 10**12) for task_id in ids}
     await asyncio.gather(*(world.change("n", one, ChangeKind.RESCHEDULE, times_us[one]) for one in ids))
 
 

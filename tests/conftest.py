@@ -133,11 +133,17 @@ def stable_leaders(
     has_requested_elections = timers.ELECTION in list_real_timers(request)
 
     def enter(cluster: LocalCluster) -> LocalCluster:
-        has_elections = has_requested_elections or isinstance(cluster, FaultyCluster)
-        election_timeout = timers.ELECTION_TIMEOUT if has_elections else timers.UNREACHED_ELECTION_TIMEOUT
+        if has_requested_elections or isinstance(cluster, FaultyCluster):
+            variables = {"Z4_ELECTION_TIMEOUT": timers.ELECTION_TIMEOUT}
+        else:
+            variables = {
+                "Z4_ELECTION_TIMEOUT": timers.UNREACHED_ELECTION_TIMEOUT,
+                timers.VARIABLE: f"{os.environ[timers.VARIABLE]} {timers.ELECTION}",
+            }
+
         if len(cluster.peers) > 1:
             for peer in cluster.peers:
-                peer.environment.setdefault("Z4_ELECTION_TIMEOUT", election_timeout)
+                peer.environment = variables | peer.environment
         return enter_unchanged(cluster)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -163,7 +169,7 @@ def changed_timers() -> Iterator[None]:
     paths = filter(None, [os.environ.get("PYTHONPATH"), str(Path(timers.__file__).parent)])
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join(paths))
-        patch.setenv(timers.VARIABLE, " ".join(timers.TIMERS))
+        patch.setenv(timers.VARIABLE, " ".join(timers.TIMERS.keys() - {timers.ELECTION}))
         yield
 
 
@@ -190,7 +196,8 @@ def list_real_timers(request: pytest.FixtureRequest) -> set[str]:
 @pytest.fixture(scope="module", autouse=True)
 def requested_timers(request: pytest.FixtureRequest) -> Iterator[None]:
     """Give the processes that a module starts the real values of the timers that it asks for."""
-    real = list_real_timers(request)
+    # `stable_leaders` changes the timers of elections for each cluster separately.
+    real = list_real_timers(request) | {timers.ELECTION}
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(timers.VARIABLE, " ".join(name for name in timers.TIMERS if name not in real))
         yield

@@ -40,8 +40,12 @@ UNREACHED_ELECTION_TIMEOUT = "60s"
 """The election timeout of all other tests. Peers extend the timeouts of their requests by the same amount."""
 
 UNREACHED_TIMERS = {
-    # A follower that has had no heartbeat starts an election. ``conftest.py`` sets the timeout itself.
-    ELECTION: [Timer("z4sql.server.config", "_MAX_ELECTION_TIMEOUT", UNREACHED_ELECTION_TIMEOUT)],
+    # A follower that gets no response from its leader starts an election, and fails the creates that it has
+    # forwarded. ``conftest.py`` sets the election timeout itself.
+    ELECTION: [
+        Timer("z4sql.server.config", "_MAX_ELECTION_TIMEOUT", UNREACHED_ELECTION_TIMEOUT),
+        Timer("z4sql.server.services.creation.forwarder", "_FORWARD_S", 60.0),
+    ],
     # A peer whose disk is slow for 5 s rejects reads, and gives up its leadership.
     "stall": [Timer("raftcore.core.config", "CoreConfig.stall_timeout_us", _DAY_US)],
     # A peer deletes a snapshot that has not been downloaded for 30 s.

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
 import pytest
 
-from tests.timers.sitecustomize import TIMERS
+from tests.timers.sitecustomize import ELECTION, TIMERS, VARIABLE
 
 pytestmark = [pytest.mark.system, pytest.mark.real_timers("outage")]
 
@@ -28,8 +29,11 @@ for argument in sys.argv[1:]:
 def test_child_process_has_the_real_value_of_only_the_requested_timer() -> None:
     timers = [(name, timer) for name in TIMERS for timer in TIMERS[name]]
     arguments = [f"{timer.module}:{timer.attribute}" for _, timer in timers]
+    # Only the peers of a cluster without elections have that timer changed.
+    environment = os.environ | {VARIABLE: f"{os.environ[VARIABLE]} {ELECTION}"}
 
-    output = subprocess.check_output([sys.executable, "-c", PRINT_VALUES, *arguments], text=True)
+    command = [sys.executable, "-c", PRINT_VALUES, *arguments]
+    output = subprocess.check_output(command, env=environment, text=True)
 
     values = output.split()
     real = {name for (name, timer), value in zip(timers, values, strict=True) if value != str(timer.value)}

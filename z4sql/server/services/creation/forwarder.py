@@ -162,7 +162,7 @@ class CreateForwarder:
             if not group:
                 return
 
-            call = asyncio.create_task(self._run(group))
+            call = asyncio.create_task(self._run(group, _FORWARD_S))
             self._in_flight[call] = clients
             call.add_done_callback(partial(self._on_call_ended, group))
 
@@ -214,9 +214,7 @@ class CreateForwarder:
         async with stream_lock:
             await self._window.run(batch.client, weigh(len(batch.data)), run, batch.deadline_s - loop.time())
 
-    async def _run(
-        self, group: list[CreateRequest], timeout_s: float = _FORWARD_S, client: str = "@"
-    ) -> None:
+    async def _run(self, group: list[CreateRequest], timeout_s: float, client: str = "@") -> None:
         """Execute one batch or several single tasks on the leader, and finish their requests."""
         # A request that timed out while it was unsent has told its client that nothing was written.
         group = [request for request in group if not (request.is_finished and request.is_unsent)]
@@ -240,13 +238,13 @@ class CreateForwarder:
                 on_leader=mark_as_sent,
             )
         except _Withdrawn:
-            await self._run(group)
+            await self._run(group, _FORWARD_S)
         except CallError as error:
             if error.reason == TOO_LARGE and len(group) > 1:
                 # Metadata can take more space in the log than in the request.
                 middle = len(group) // 2
-                await self._run(group[:middle])
-                await self._run(group[middle:])
+                await self._run(group[:middle], _FORWARD_S)
+                await self._run(group[middle:], _FORWARD_S)
             else:
                 _fail(group, error)
         else:

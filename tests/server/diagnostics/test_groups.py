@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -35,8 +36,8 @@ class Group:
         self._key = id_key("a.first", self.first_id)
         self.settle(self.lease(), SettleKind.NACK)
 
-    def add(self, namespace: str = "a.first", deliver_at_us: int | None = None) -> str:
-        task = NewTask(namespace, deliver_at_us=deliver_at_us, group="g", scope=self._scope)
+    def add(self, namespace: str = "a.first", **timing: Any) -> str:
+        task = NewTask(namespace, **timing, group="g", scope=self._scope)
         (task_id,) = self._log.create(self._machine, [task]).ids
         return task_id
 
@@ -86,6 +87,14 @@ def test_group_is_stuck_five_minutes_after_the_first_failure_and_also_during_a_r
 
 def test_group_is_stuck_only_when_another_task_is_due(group: Group) -> None:
     group.add(deliver_at_us=group.pass_minutes(10) + MINUTE_US)
+    assert group.count_blocked() == []
+    group.pass_minutes(1)
+    assert group.count_blocked() == [1]
+
+
+def test_group_is_stuck_only_when_the_delay_of_another_task_has_passed(group: Group) -> None:
+    group.pass_minutes(10)
+    group.add(tts_seconds=60)
     assert group.count_blocked() == []
     group.pass_minutes(1)
     assert group.count_blocked() == [1]

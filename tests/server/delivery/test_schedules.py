@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from copy import copy
+from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,6 +27,8 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import NewTask, Task
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.transitions import table
+from z4sql.time_zones import load_zone
+from z4sql.times import to_datetime, to_epoch_us
 from z4sql.versions import OLDEST
 
 MINUTE_US = 60_000_000
@@ -425,5 +429,52 @@ def test_next_leader_finishes_measuring_a_quota(tmp_path: Path, monkeypatch: pyt
         await asyncio.sleep(30)
         (quota,) = world.reader.quotas()
         assert (quota.cursor, quota.used_tasks, quota.used_bytes) == (b"", 100, 1_000)
+
+    run(history())
+
+
+@pytest.mark.parametrize(
+    ("cron", "later_cron", "expected_hours"),
+    [("0 9 * * *", "0 10,11 * * *", [9, 10, 11]), ("0 * * * *", None, [9, 11])],
+    ids=["edit", "pause"],
+)
+def test_gap_that_an_older_leader_has_left_is_not_a_change_of_the_time_zone_rules(
+    tmp_path: Path, cron: str, later_cron: str | None, expected_hours: list[int]
+) -> None:
+    """A leader of 0.10.0 does not record an edit or a resumption in the plan."""
+    zone = load_zone("Europe/Berlin")
+
+    async def history() -> None:
+        world = DeliveryWorld(tmp_path / "state", 1)
+        commands = ScheduleCommands(world.builder)
+        tomorrow = to_datetime(world.wall_us()).astimezone(zone) + timedelta(days=1)
+
+        async def skip_to(hour: int, minute: int) -> None:
+            moment = tomorrow.replace(hour=hour, minute=minute, second=0, microsecond=0)
+            await world.set_clock(to_epoch_us(moment) - world.wall_us())
+            await asyncio.sleep(5)
+
+        await skip_to(8, 50)
+        await set_schedule(world, "s", pb.Schedule(cron=cron, time_zone="Europe/Berlin", overlap="all"))
+        await skip_to(9, 0)
+        await skip_to(9, 30)
+
+        schedule = world.reader.schedule("n", "s")
+        assert schedule is not None
+        plan = copy(schedule.plan)
+        if later_cron is None:
+            await world.execute_command(commands.pause(schedule))
+            await skip_to(10, 15)
+            plan.paused = False
+        else:
+            plan.cron = later_cron
+        await world.execute_command(commands.set("n", "s", plan))
+
+        if later_cron is not None:
+            await skip_to(10, 0)
+        await skip_to(11, 0)
+
+        hours = [to_datetime(task.deliver_at_us).astimezone(zone).hour for task in created(world, "s")]
+        assert hours == expected_hours
 
     run(history())

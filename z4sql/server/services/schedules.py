@@ -20,6 +20,7 @@ from grpc import StatusCode
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SCHEDULE_OPTIONS
 from z4sql.proto.rpcs import Rpc
+from z4sql.server.delivery.maintenance.schedule_edits import include_past_edits
 from z4sql.server.rpc.authors import read_author
 from z4sql.server.rpc.errors import CallError, invalid
 from z4sql.server.rpc.forwarding import time_left_s
@@ -250,7 +251,9 @@ class Schedules:
         return self._commands.wall_us()
 
     def _read(self, namespace: str, name: str) -> Schedule | None:
-        return require_open(self._state.reader()).schedule(namespace, name)
+        reader = require_open(self._state.reader())
+        schedule = reader.schedule(namespace, name)
+        return None if schedule is None else include_past_edits(schedule, reader)
 
     def _require_schedule(self, namespace: str, name: str) -> Schedule:
         schedule = self._read(namespace, name or namespace)

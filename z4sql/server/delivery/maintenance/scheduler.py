@@ -22,6 +22,7 @@ import structlog
 
 from raftcore import NotAccepted, PayloadTooLarge, RaftError
 from z4sql.server.delivery.context import DeliveryContext
+from z4sql.server.delivery.maintenance.schedule_edits import include_past_edits
 from z4sql.server.delivery.queues.new_tasks import NewTaskLeases
 from z4sql.tasks.commands.schedules import ON_TIME_US, SET_BACK_US, ScheduleCommands, find_due_occurrences
 from z4sql.tasks.formats.clock_steps import ClockSteps
@@ -215,6 +216,8 @@ class Scheduler:
         """Propose the creation of a schedule's due tasks, or stop tracking the schedule if nothing is due."""
         context = self._context
         schedule = load_schedule(context.store, due.key)
+        if schedule is not None:
+            schedule = include_past_edits(schedule, context.reader)
         if schedule is None or not self._needs_command(schedule, wall_us):
             self._remove_due(due)
             return

@@ -51,8 +51,8 @@ class ErrorCode(IntEnum):
     TOO_BIG_SELECT = (
         1104,
         "42000",
-        "The query exceeded the memory limit of {} MB; select fewer rows or columns, shorter values, or a "
-        "shorter range",
+        "The query exceeded the memory limit of {} MB, which it shares with all running queries; select "
+        "fewer rows or columns, shorter values, or a shorter range",
     )
     UNKNOWN_ERROR = (
         1105,

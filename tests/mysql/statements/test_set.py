@@ -45,8 +45,8 @@ async def test_statement_context_has_expected_defaults() -> None:
 
 
 async def test_timestamp_fixes_the_clock_until_default() -> None:
-    assert (await context_after("SET timestamp = 1000.5")).now_us == 1_000_500_000
-    assert (await context_after("SET timestamp = 1000", "SET timestamp = DEFAULT")).now_us == NOW_US
+    assert (await context_after("SET timestamp = 1000.5")).wall_us == 1_000_500_000
+    assert (await context_after("SET timestamp = 1000", "SET timestamp = DEFAULT")).wall_us == NOW_US
 
 
 async def test_the_timestamp_is_the_time_of_the_statement() -> None:

@@ -61,7 +61,7 @@ def spawn(role: Role, connection: socket.socket, *arguments: object) -> int:
     """Start a new interpreter whose standard input is ``connection``, and return its process ID."""
     command = [sys.executable, "-P", "-m", "z4sql.sql.engines", role, *map(str, arguments)]
     actions = [(os.POSIX_SPAWN_DUP2, connection.fileno(), 0)]
-    return os.posix_spawn(sys.executable, command, os.environ, file_actions=actions)
+    return os.posix_spawn(command[0], command, os.environ, file_actions=actions)
 
 
 def detach(connection: socket.socket) -> None:

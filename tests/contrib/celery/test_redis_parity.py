@@ -323,7 +323,7 @@ def app(
     is_redis = request.param == "redis"
     with (
         run_redis() if is_redis else nullcontext(f"z4://{cluster.address}/shop") as url,
-        tasks.run_worker(
+        tasks.run_celery_worker(
             url, tmp_path_factory.mktemp("worker") / "log", "--concurrency=3", "--without-mingle"
         ),
         tasks.create_app(url) as created,
@@ -369,7 +369,7 @@ def test_guide_migrates_all_queues_from_redis_and_detects_a_forgotten_one(
             assert not done.stderr
             return done.stdout
 
-        with tasks.run_worker(url, tmp_path / "log", "--concurrency=1", "--without-mingle") as worker:
+        with tasks.run_celery_worker(url, tmp_path / "log", "--concurrency=1", "--without-mingle") as worker:
             assert old.send_task(add.name, (1, 2)).get(HANG_TIMEOUT_S) == 3
             for queue in queues:
                 old.send_task(add.name, (1, 2), eta=eta, queue=queue, ignore_result=True)

@@ -280,8 +280,9 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         sql = "SELECT user FROM changes WHERE namespace LIKE 'b%'"
         assert (select(sql), select(sql, "root")) == ([], [("root",)])
         assert not explain(port, "b.secret", other, "ada", "pw")
-        sql = "SELECT DISTINCT namespace FROM alerts WHERE namespace IS NOT NULL"
-        assert wait_for(lambda: select(sql), "an alert about a namespace") == [("a.mail",)]
+        sql = "SELECT DISTINCT namespace FROM alerts WHERE namespace IS NOT NULL ORDER BY namespace"
+        wait_for(lambda: ("a.mail",) in select(sql), "an alert about a namespace")
+        assert select(sql) == [("a.mail",), ("a.new",)], "the forged creators of a.new were rejected"
 
         second.kill()
         wait_for(lambda: "quorum is lost" in str(select("SELECT message FROM alerts")), "the alert")

@@ -58,7 +58,7 @@ _OSV = Need("the vulnerability database OSV", f"{_PYTHON} -c {shlex.quote(_QUERY
 _HELM = Need("Helm", 'make .tools && PATH=".tools:$PATH" helm version')
 _ENGINE = Need("a container engine", '"${CONTAINER_ENGINE:-docker}" info')
 
-_SEED = 30_000
+_SEED = 40_000
 """The first seed of the search before the freeze. The checks repeat the start of that search."""
 
 STEPS = (

@@ -19,7 +19,6 @@ import asyncio
 import itertools
 import logging
 import secrets
-import statistics
 import sys
 import tempfile
 import time
@@ -33,6 +32,7 @@ import uvloop
 
 from benchmarks.support import etcd, http2
 from benchmarks.support.load import Measurement, run_closed_loop
+from benchmarks.support.report import Report, describe_latencies, print_environment
 from benchmarks.support.workload import UNIQUE_ID, repeat_with_fresh_ids
 from raftcore.core.config import CoreConfig
 from raftcore.core.errors import OutcomeUnknown, RaftError
@@ -52,6 +52,8 @@ _ELECTION_TIMEOUT_US: Final = 3_000_000
 """A long timeout, because the load shares the leader's process and can delay its heartbeats."""
 _CHUNK: Final = 512 << 10
 _ATTEMPT_TIMEOUT_S: Final = 0.2
+_RAFTCORE: Final = "raftcore"
+_ETCD: Final = "etcd"
 
 
 class Node:
@@ -107,17 +109,27 @@ async def find_leader(nodes: Sequence[Node]) -> Node:
             await asyncio.sleep(0.05)
 
 
+def _record(report: Report, load: str, system: str, result: Measurement) -> None:
+    report.record(load, system, {"Writes per second": result.per_second})
+    report.record(load, system, describe_latencies("Latency", result.latencies_s, 50, 99))
+    print(f"{system:<10} {load:<48} {result}", flush=True)
+
+
+def _record_failovers(report: Report, system: str, durations_s: list[float]) -> None:
+    figures = describe_latencies("First write", durations_s, 50, 100)
+    report.record("Failover", system, figures)
+    print(f"{system:<10} Failover: {figures}", flush=True)
+
+
 async def run_loads(
-    name: str, address: str, path: str, bodies: Iterator[bytes], seconds: float
-) -> list[Measurement]:
-    results = []
+    report: Report, system: str, address: str, path: str, bodies: Iterator[bytes], seconds: float
+) -> None:
     for callers in CALLERS:
-        results.append(await http2.run_unary_load(address, path, bodies, callers=callers, seconds=seconds))
-        print(f"{name}, {callers} callers: {results[-1]}", flush=True)
-    return results
+        result = await http2.run_unary_load(address, path, bodies, callers=callers, seconds=seconds)
+        _record(report, f"Concurrent callers over gRPC: {callers}", system, result)
 
 
-async def measure_in_process(directory: Path, seconds: float) -> tuple[Measurement, Measurement]:
+async def measure_in_process(report: Report, directory: Path, seconds: float) -> None:
     """Measure rounds and entries per second, with the leader in this process and two external followers."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     address = free_address()
@@ -166,14 +178,13 @@ async def measure_in_process(directory: Path, seconds: float) -> tuple[Measureme
             return BATCH
 
         rounds = await run_closed_loop(round_trip, callers=1, seconds=seconds)
-        print(f"raftcore, rounds inside the leader: {rounds}", flush=True)
+        _record(report, "Inside the leader, one entry in flight", _RAFTCORE, rounds)
         entries = await run_closed_loop(batch, callers=IN_FLIGHT, seconds=seconds)
-        print(f"raftcore, {IN_FLIGHT * BATCH} entries in flight: {entries}", flush=True)
+        _record(report, f"Inside the leader, {IN_FLIGHT * BATCH:,} entries in flight", _RAFTCORE, entries)
     finally:
         await leader.stop()
         for node in followers:
             await node.kill()
-    return rounds, entries
 
 
 async def time_first_write_s(
@@ -204,37 +215,6 @@ async def time_failovers(nodes: list[Node], kills: int) -> list[float]:
         await leader.start()
         await asyncio.sleep(0.5)
     return durations_s
-
-
-def format_table(
-    inner: tuple[Measurement, Measurement],
-    raftcore_results: list[Measurement],
-    etcd_results: list[Measurement],
-) -> str:
-    """Return a table of all rates, with the figures of etcd for the loads that it supports."""
-    heads = ("", "raftcore", "etcd", "ratio", "p50 ms", "etcd", "p99 ms", "etcd")
-    rows = [
-        (title, f"{each.per_second:,.0f}/s", "", "", _ms(each, 0.5), "", _ms(each, 0.99), "")
-        for title, each in zip(("rounds, inside the leader", "entries, batched inside"), inner, strict=True)
-    ]
-    for callers, a, b in zip(CALLERS, raftcore_results, etcd_results, strict=True):
-        rates = f"{a.per_second:,.0f}/s", f"{b.per_second:,.0f}/s", f"{a.per_second / b.per_second:.2f}"
-        title = "rounds, one caller over gRPC" if callers == 1 else f"writes, {callers} callers"
-        rows.append((title, *rates, _ms(a, 0.5), _ms(b, 0.5), _ms(a, 0.99), _ms(b, 0.99)))
-    return "\n".join(f"{row[0]:<29}" + "".join(f"{cell:>12}" for cell in row[1:]) for row in (heads, *rows))
-
-
-def _ms(figures: Measurement, share: float) -> str:
-    return f"{figures.percentile_ms(share):.1f}"
-
-
-def print_failovers(name: str, durations_s: list[float]) -> None:
-    ordered = sorted(durations_s)
-    p99 = ordered[min(len(ordered) - 1, int(len(ordered) * 0.99))]
-    print(
-        f"{name}: failover median {statistics.median(durations_s):.2f} s, p99 {p99:.2f} s",
-        flush=True,
-    )
 
 
 async def measure_large_state(nodes: list[Node], directory: Path, megabytes: int) -> None:
@@ -278,7 +258,9 @@ async def measure_large_state(nodes: list[Node], directory: Path, megabytes: int
         await new_node.kill()
 
 
-async def measure_raftcore(directory: Path, seconds: float, kills: int, megabytes: int) -> list[Measurement]:
+async def measure_raftcore(
+    report: Report, directory: Path, seconds: float, kills: int, megabytes: int
+) -> None:
     nodes = await start_nodes(directory)
     try:
         leader = await find_leader(nodes)
@@ -288,14 +270,13 @@ async def measure_raftcore(directory: Path, seconds: float, kills: int, megabyte
             ).SerializeToString()
             for n in range(1000)
         )
-        figures = await run_loads("raftcore.kv", leader.address, CALL, bodies, seconds)
-        print_failovers("raftcore.kv", await time_failovers(nodes, kills))
+        await run_loads(report, _RAFTCORE, leader.address, CALL, bodies, seconds)
+        _record_failovers(report, _RAFTCORE, await time_failovers(nodes, kills))
         if megabytes:
             await measure_large_state(nodes, directory, megabytes)
     finally:
         for node in nodes:
             await node.kill()
-    return figures
 
 
 async def time_etcd_failovers(servers: etcd.EtcdCluster, kills: int) -> list[float]:
@@ -318,31 +299,39 @@ async def time_etcd_failovers(servers: etcd.EtcdCluster, kills: int) -> list[flo
     return durations_s
 
 
-async def measure_etcd(directory: Path, seconds: float, kills: int) -> list[Measurement]:
+async def measure_etcd(report: Report, directory: Path, seconds: float, kills: int) -> None:
     with etcd.EtcdCluster(directory) as servers:
         address = servers.endpoints[await servers.find_leader()]
         bodies = repeat_with_fresh_ids(etcd.encode_put(b"k%04d" % n, VALUE) for n in range(1000))
-        figures = await run_loads("etcd", address, etcd.PUT, bodies, seconds)
-        print_failovers("etcd", await time_etcd_failovers(servers, kills))
-    return figures
+        await run_loads(report, _ETCD, address, etcd.PUT, bodies, seconds)
+        _record_failovers(report, _ETCD, await time_etcd_failovers(servers, kills))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=5.0)
-    parser.add_argument("--kills", type=int, default=30)
-    parser.add_argument("--state-mb", type=int, default=1000)
+    add = parser.add_argument
+    add("--seconds", type=float, default=5.0, help="duration of each load (default: 5)")
+    add("--kills", type=int, default=10, help="kills of the leader in each pass (default: 10)")
+    add("--state-mb", type=int, default=1000, help="size of the large state, or 0 for none (default: 1000)")
+    add("--passes", type=int, default=3, help="number of passes (default: 3)")
+    add("--json", type=Path, metavar="FILE", help="file to which all samples are written")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="z4-bench-") as directory:
-        inner = uvloop.run(measure_in_process(Path(directory), options.seconds))
-        raftcore_results = uvloop.run(
-            measure_raftcore(Path(directory), options.seconds, options.kills, options.state_mb)
-        )
-        if not etcd.is_installed():
-            print("etcd is not installed, so no ratios are reported.")
-            return
-        etcd_results = uvloop.run(measure_etcd(Path(directory), options.seconds, options.kills))
-        print(format_table(inner, raftcore_results, etcd_results))
+
+    has_etcd = etcd.is_installed()
+    print_environment(*([(etcd.PROGRAM, "--version")] if has_etcd else []))
+    if not has_etcd:
+        print("Skipping etcd, because it is not installed. Install it, or run `make rivals`.")
+
+    report = Report()
+    for _ in range(options.passes):
+        with tempfile.TemporaryDirectory(prefix="z4-bench-") as name:
+            directory = Path(name)
+            uvloop.run(measure_in_process(report, directory, options.seconds))
+            uvloop.run(measure_raftcore(report, directory, options.seconds, options.kills, options.state_mb))
+            if has_etcd:
+                uvloop.run(measure_etcd(report, directory, options.seconds, options.kills))
+    report.save(options.json)
+    report.print_summary(_ETCD)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import subprocess
 import sys
@@ -16,7 +15,7 @@ from benchmarks import far_ahead
 from benchmarks.apps.servers import PROGRAMS
 from benchmarks.far_ahead.on_postgresql import start_postgresql
 from benchmarks.far_ahead.on_z4 import start_z4
-from benchmarks.far_ahead.phases import PHASES, Plan, Run
+from benchmarks.far_ahead.phases import CAPACITY_STEPS, PHASES, Plan, Run
 from benchmarks.support.releases import CURRENT, Release, add_release_argument
 from benchmarks.support.report import Report, print_environment
 from z4sql.times import parse_duration
@@ -37,7 +36,8 @@ async def _measure(name: str, plan: Plan, phases: list[str], path: Path) -> None
 
 def _measure_in_child(name: str, release: Release, report: Report) -> bool:
     """Measure a system in a process that imports z4 from `release`. Return False if that has failed."""
-    with tempfile.NamedTemporaryFile() as file:
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "samples.json")
         command = [
             sys.executable,
             "-m",
@@ -46,11 +46,11 @@ def _measure_in_child(name: str, release: Release, report: Report) -> bool:
             "--child",
             name,
             "--json",
-            file.name,
+            str(path),
         ]
         child = subprocess.run(command, env=os.environ | release.environment, check=False)
-        for phase, systems in json.loads(file.read() or "{}").items():
-            report.record(phase, name, {figure: value for figure, (value,) in systems[name].items()})
+        if path.exists():
+            report.load(path)
     return child.returncode == 0
 
 
@@ -67,6 +67,7 @@ def main() -> None:
     add("--burst", type=int, help="tasks that fall due together (default: a fifth, at most 200000)")
     add("--seed", type=int, default=0, help="seed of the times and the changes (default: %(default)s)")
     add("--systems", nargs="*", choices=_SYSTEMS, default=list(_SYSTEMS), help="systems (default: all)")
+    add("--passes", type=int, default=1, help="number of alternating runs of each system (default: 1)")
     add("--json", type=Path, metavar="FILE", help="file to which the figures are written")
     add("--child", help=argparse.SUPPRESS)
     add_release_argument(parser)
@@ -88,12 +89,13 @@ def main() -> None:
     systems = {_SYSTEMS[name]: CURRENT for name in options.systems} | releases
     report = Report()
     try:
-        failed = [name for name, release in systems.items() if not _measure_in_child(name, release, report)]
+        for _ in range(options.passes):
+            failed = [name for name in systems if not _measure_in_child(name, systems[name], report)]
+            if failed:
+                sys.exit(f"the run failed for {', '.join(failed)}")
     finally:
         report.save(options.json)
-        report.print_summary(_POSTGRESQL, *releases)
-    if failed:
-        sys.exit(f"the run failed for {', '.join(failed)}")
+    report.print_summary(_POSTGRESQL, *releases, omitted=[CAPACITY_STEPS])
 
 
 if __name__ == "__main__":

@@ -58,6 +58,9 @@ _NEXT_DAY: Final = "Search in the next day"
 PHASES: Final = ("search", "steady", "burst", "backfill", "capacity", "restart", "join")
 """The methods of `Run` that follow the phase ``load``, in their order."""
 
+CAPACITY_STEPS: Final = "capacity steps"
+"""The load under which a report has one sample for each rate that the phase ``capacity`` has tried."""
+
 Figures = dict[str, float]
 
 
@@ -109,6 +112,8 @@ class Run:
         """The latencies of the current minute, by operation."""
         self._peak_usage: Figures = {}
         """The highest memory and disk usage that was sampled in the current phase."""
+        self._capacity_steps: list[Figures] = []
+        """The figures of each rate that the phase ``capacity`` has tried."""
 
     async def run_all(self, report: Report, names: Collection[str] = PHASES) -> None:
         """Load the tasks and run the phases `names`. Print and record the figures of each when it ends."""
@@ -119,6 +124,8 @@ class Run:
                 figures = await phase() | await self._sample_usage()
                 report.record(phase.__name__, self._name, figures)
                 self._print(phase.__name__, _format_figures(figures))
+            for step in self._capacity_steps:
+                report.record(CAPACITY_STEPS, self._name, step)
             await self.check()
 
     @asynccontextmanager
@@ -315,6 +322,7 @@ class Run:
             figures |= describe_latencies(name, self._latencies_s[name], 50)
         figures |= describe_latencies("Lateness", list(chain(*ledger.lateness_s.values())), 50)
         self._print("capacity", f"{per_second:.0f} per second: {_format_figures(figures)}")
+        self._capacity_steps.append({"Operations per second": per_second * _OPERATIONS_PER_RATE} | figures)
         return figures["Write p99, ms"] <= _MAX_WRITE_MS
 
     async def _apply_load(self, per_second: float, end_s: float) -> list[str]:

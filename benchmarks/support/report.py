@@ -6,12 +6,14 @@ import json
 import math
 import os
 import platform
+import re
 import statistics
 import subprocess
 import sys
 import sysconfig
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -23,14 +25,22 @@ _RATE_SUFFIX = "per second"
 
 
 def print_environment(*version_commands: Sequence[str]) -> None:
-    """Print the interpreter, the number of cores, and the version of z4 and of each other system."""
+    """Print the interpreter, the CPU, and the version of z4 and of each other system."""
     has_pgo = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
     print(
         f"{platform.python_implementation()} {platform.python_version()} "
-        f"{'with' if has_pgo else 'without'} profile-guided optimization, {os.cpu_count()} cores"
+        f"{'with' if has_pgo else 'without'} profile-guided optimization, "
+        f"{os.cpu_count()} cores of {_read_cpu_model()}"
     )
     for command in ((sys.executable, "-m", "z4sql.cli.z4", "--version"), *version_commands):
         print(subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()[0])
+
+
+def _read_cpu_model() -> str:
+    with suppress(OSError):  # Only Linux has this file.
+        if model := re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE):
+            return model[1]
+    return platform.machine()
 
 
 def format_range(values: Sequence[float], spec: str = ",.0f") -> str:
@@ -86,25 +96,42 @@ class Report:
         self.record(load, system, {"Tasks per second": per_second, "CPU per task, us": sum(cpu_us.values())})
         self._cpu_us[load, system].append(cpu_us)
 
+    def get_samples(self, load: str, figure: str, system: str) -> list[float]:
+        """Return the samples of a figure in the order of their recording.
+
+        Raises:
+            KeyError: The figure has no sample.
+        """
+        samples = self._samples.get(load, {}).get(system, {}).get(figure)
+        if not samples:
+            raise KeyError(f"no sample of {figure!r} for {system!r} under the load {load!r}")
+        return samples
+
     def compute_ratios(self, load: str, figure: str, system: str, baseline: str) -> list[float]:
         """Return the ratio of each pass. A ratio above 1 means that `system` is better than `baseline`."""
-        own, other = (self._samples[load][name][figure] for name in (system, baseline))
+        own, other = (self.get_samples(load, figure, name) for name in (system, baseline))
         pairs = (
             zip(own, other, strict=True) if figure.endswith(_RATE_SUFFIX) else zip(other, own, strict=True)
         )
         return [dividend / divisor if divisor else math.nan for dividend, divisor in pairs]
 
-    def print_summary(self, *baselines: str, pairs: Iterable[tuple[str, str]] = ()) -> None:
+    def print_summary(
+        self, *baselines: str, pairs: Iterable[tuple[str, str]] = (), omitted: Collection[str] = ()
+    ) -> None:
         """Print a Markdown table for each load.
 
         Args:
             *baselines: The systems with which all other systems are compared.
             pairs: Further comparisons, each as a system and its baseline.
+            omitted: The loads that get no table, because their samples do not correspond to passes.
         """
         print("\nMedians, with the range over all passes in parentheses. In a row of ratios, a value above 1")
         print("means that the first system was better than the second in the same pass.")
         further = list(pairs)
         for load, systems in self._samples.items():
+            if load in omitted:
+                continue
+
             figures = list(next(iter(systems.values())))
             print(f"\n### {load}\n\n| System | {' | '.join(figures)} |\n|---|{'--:|' * len(figures)}")
             for system, samples in systems.items():
@@ -128,6 +155,13 @@ class Report:
         """Write all samples to `path` as JSON, by load, system and figure. Do nothing if it is None."""
         if path is not None:
             path.write_text(json.dumps(self._samples, indent=1))
+
+    def load(self, path: Path) -> None:
+        """Append the samples of a file that `save` has written."""
+        for load, systems in json.loads(path.read_text()).items():
+            for system, figures in systems.items():
+                for figure, values in figures.items():
+                    self._samples[load][system][figure] += values
 
     def _print_cpu(self, load: str) -> None:
         print()

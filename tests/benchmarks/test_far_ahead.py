@@ -31,7 +31,9 @@ async def test_run_passes_its_checks_until_tasks_are_changed_behind_the_ledger(
     monkeypatch.setattr(pymysql, "connect", connect)
     async with start_z4() as system:
         run = Run("z4", system, PLAN)
-        await run.run_all(Report())
+        report = Report()
+        await run.run_all(report)
+        assert report.get_samples(phases.CAPACITY_STEPS, "Operations per second", "z4") == [60]
         ledger = run.ledger
 
         task = ledger.start_change(PLAN.tasks)

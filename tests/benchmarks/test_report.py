@@ -23,6 +23,21 @@ def test_ratio_is_above_one_for_the_better_system_despite_drift(
     assert json.loads((tmp_path / "samples.json").read_text())["Load"]["slow"]["Latency, ms"] == [20, 2, 10]
 
 
+def test_loading_a_saved_report_appends_its_passes(tmp_path: Path) -> None:
+    saved = Report()
+    saved.record("Load", "z4", {"Latency, ms": 2})
+    saved.record("Load", "z4", {"Latency, ms": 3})
+    saved.save(tmp_path / "samples.json")
+
+    report = Report()
+    report.record("Load", "z4", {"Latency, ms": 1})
+    report.load(tmp_path / "samples.json")
+
+    assert report.get_samples("Load", "Latency, ms", "z4") == [1, 2, 3]
+    with pytest.raises(KeyError, match="no sample of 'Rate'"):
+        report.get_samples("Load", "Rate", "z4")
+
+
 def test_each_pass_starts_with_another_system() -> None:
     assert "".join(rotate("abc", 3)) == "abcbcacab"
     assert "".join(rotate("abcdef", 2)) == "abcdefdefabc"

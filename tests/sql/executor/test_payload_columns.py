@@ -129,6 +129,29 @@ async def test_scan_parses_each_payload_once(
     assert [parsed[payload] for payload in USUAL] == [1] * len(USUAL)
 
 
+def expire(limits: QueryLimits, _rows: int) -> None:
+    limits.stop(TimedOut())
+    raise TimedOut
+
+
+@pytest.mark.parametrize(
+    ("sql", "is_search"),
+    [
+        ("SELECT * FROM search WHERE value = 'ada'", True),
+        ("SELECT COUNT(*) FROM all_tasks a JOIN all_tasks b ON a.id < b.id", False),
+    ],
+)
+async def test_timeout_mentions_indexing_only_for_a_search(
+    tasks: QueryService, monkeypatch: pytest.MonkeyPatch, sql: str, is_search: bool
+) -> None:
+    monkeypatch.setattr(QueryLimits, "check", expire)
+    with pytest.raises(TimedOut) as raised:
+        await run_query(tasks, sql)
+
+    assert ("still indexing" in raised.value.message) == is_search
+    assert len(raised.value.message.encode()) <= 511
+
+
 @pytest.mark.parametrize(
     ("sql", "named"),
     [
@@ -141,10 +164,6 @@ async def test_scan_parses_each_payload_once(
 async def test_timeout_names_the_expensive_columns_of_the_result(
     tasks: QueryService, monkeypatch: pytest.MonkeyPatch, sql: str, named: str | None
 ) -> None:
-    def expire(limits: QueryLimits, _rows: int) -> None:
-        limits.stop(TimedOut())
-        raise TimedOut
-
     monkeypatch.setattr(QueryLimits, "check", expire)
     with pytest.raises(SqlError) as raised:
         await run_query(tasks, sql)

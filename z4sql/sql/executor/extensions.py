@@ -33,6 +33,5 @@ def register_extensions() -> None:
     REMEDIES[ReadOnly] = ": to modify tasks, use z4t or the gRPC API"
     REMEDIES[TimedOut] = (
         f". {NARROWING_ADVICE}, or raise the timeout (the lower of the session's max_execution_time and the "
-        "peer's Z4_SQL_STATEMENT_TIMEOUT). Searches are slow while `z4t status` reports that the cluster is "
-        "still indexing its tasks"
+        "peer's Z4_SQL_STATEMENT_TIMEOUT)"
     )

@@ -135,6 +135,7 @@ class RunBuilder:
         paths: set[AccessPath] = set()
         for scan in query.scans.values():
             paths |= scan.paths
+        request.limits.planned_paths = paths
         request.limits.used_paths |= paths & _UNCONDITIONAL_PATHS
 
         if query.lookup is not None:

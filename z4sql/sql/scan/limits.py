@@ -32,6 +32,8 @@ class QueryLimits:
         self.slot_wait_s = 0.0
         """The time that the query has waited for query slots, which counts toward its timeout."""
         self.scanned_rows = 0
+        self.planned_paths: set[AccessPath] = set()
+        """The access paths that the query's scans may use."""
         self.used_paths: set[AccessPath] = set()
         """The access paths that have produced rows or counts so far, for EXPLAIN ANALYZE."""
 

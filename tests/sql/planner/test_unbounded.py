@@ -108,6 +108,25 @@ def test_error_fits_in_the_client_buffer_without_cutting_the_query(template: str
             planned(suggested)
 
 
+@pytest.mark.parametrize(
+    ("condition", "mentions_prefix"),
+    [
+        (f"namespace >= 'a' AND namespace < 'm' AND {TIME}", True),
+        (f"namespace BETWEEN 'a' AND 'm' AND {TIME}", True),
+        ("'a' < namespace", True),
+        (f"id > 'a' AND {TIME}", False),
+        ("namespace = 'b' AND namespace > 'a'", False),
+    ],
+)
+def test_error_mentions_prefixes_when_a_range_of_namespaces_does_not_count(
+    condition: str, mentions_prefix: bool
+) -> None:
+    message = unbounded_error(f"SELECT 1 FROM tasks WHERE {condition}")
+
+    assert ("only if it is a prefix" in message) == mentions_prefix
+    assert "Suggested query" in message
+
+
 def test_error_names_the_first_unbounded_reference() -> None:
     bound = "namespace = 'a' AND deliver_at < '2022-01-01'"
     message = unbounded_error(

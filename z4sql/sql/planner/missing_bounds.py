@@ -9,7 +9,7 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.mysql.binder.bind import TableReference
+from z4sql.mysql.binder.bind import TableReference, get_column
 from z4sql.mysql.parser.nodes import conjuncts
 from z4sql.sql.planner.analysis import Analyzer, FilterBounds
 from z4sql.sql.planner.bounds import DELIVER_AT, NAMESPACE, TRUE
@@ -48,7 +48,19 @@ def _describe_unbounded(filter_: Filter, analyzer: Analyzer) -> UnboundedReferen
     if not bounds.has_deliver_at:
         missing.append(DELIVER_AT)
 
-    return UnboundedReference(filter_.table, missing, branches)
+    has_namespace_range = NAMESPACE in missing and _has_namespace_range(filter_)
+    return UnboundedReference(filter_.table, missing, branches, has_namespace_range)
+
+
+def _has_namespace_range(filter_: Filter) -> bool:
+    """Return whether a condition compares the table's namespace by order."""
+    for condition in filter_.conditions:
+        for comparison in condition.find_all(exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between):
+            for operand in comparison.find_all(exp.Column):
+                column = get_column(operand)
+                if column is not None and column.table is filter_.table and column.name == NAMESPACE:
+                    return True
+    return False
 
 
 def _find_unbounded_branches(filter_: Filter, filter_bounds: FilterBounds, analyzer: Analyzer) -> list[str]:

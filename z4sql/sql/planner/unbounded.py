@@ -24,6 +24,7 @@ from z4sql.sql.planner.bounds import DELIVER_AT, NAMESPACE
 _WIDEST_BOUNDS: Final = {NAMESPACE: "namespace LIKE '%'", DELIVER_AT: "deliver_at >= '1900-01-01'"}
 """For each column, a condition that counts as a bound and is true for every task, in every time zone."""
 _NARROWING_ADVICE: Final = ". The added filter matches every task, so narrow it"
+_PREFIX_ADVICE: Final = ". A range of namespaces counts only if it is a prefix, like namespace LIKE 'shop.%'"
 _EXAMPLE_SEARCH: Final = FIND_TASKS.format(value="ada@example.com")
 _MAX_MESSAGE_BYTES: Final = 511
 """The length at which MySQL's client library truncates an error message."""
@@ -42,11 +43,13 @@ class UnboundedReference:
     Attributes:
         missing: The names of the columns that lack a filter.
         branches: The SQL text of the OR branches that lack a filter.
+        has_namespace_range: Whether the query has a range of namespaces that does not count as a filter.
     """
 
     table: TableReference
     missing: Sequence[str]
     branches: Sequence[str] = ()
+    has_namespace_range: bool = False
 
     @property
     def display_name(self) -> str:
@@ -106,6 +109,7 @@ def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
     problem = f"Query on {first.display_name} requires a filter on {' and '.join(first.missing)}"
     listed = ", ".join(f'"{branch}"' for branch in first.branches)
     branches = f" in every branch of OR; missing in: {listed}" if listed else ""
+    details = branches + _PREFIX_ADVICE if first.has_namespace_range else branches
 
     view_names = {ALL_TASKS.name, BROWSING_VIEWS.get(table.name, ALL_TASKS.name)}
     views = " or ".join(sorted(view_names))
@@ -124,9 +128,9 @@ def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
     if corrected:
         corrections.insert(0, f"{_NARROWING_ADVICE}. Suggested query: {corrected}")
 
-    # The branches are omitted before a less complete correction is tried.
+    # The details are omitted before a less complete correction is tried.
     messages = (
-        problem + detail + advice + correction for correction in corrections for detail in (branches, "")
+        problem + detail + advice + correction for correction in corrections for detail in (details, "")
     )
     fitting = (message for message in messages if len(message.encode(errors="replace")) <= _MAX_MESSAGE_BYTES)
     return Unbounded(next(fitting), corrected)

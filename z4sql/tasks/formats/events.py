@@ -163,6 +163,12 @@ def split_creator(creator: str) -> dict[str, str]:
     return dict(zip(CREATOR_FIELDS, creator.split("\0"), strict=False))
 
 
+def remove_producer(creator: str) -> str:
+    """Return a creator that has only the schedule and the user of `creator`."""
+    parts = creator.split("\0")[: CREATOR_FIELDS.index("producer_host")]
+    return "\0".join(parts).rstrip("\0")
+
+
 def split_worker(worker: str) -> dict[str, str]:
     """Return the task fields that follow from a worker's name, which has the form ``NAME[/RELEASE]``."""
     _, _, release = worker.partition("/")

@@ -193,3 +193,22 @@ def test_leader_of_an_older_release_causes_no_error(tmp_path: Path) -> None:
         assert query(old.ports.sql, sql) == [(2 * count, count)]
         for peer in cluster.peers:
             assert query(peer.ports.sql, "SELECT message FROM alerts WHERE kind = 'peer'") == []
+
+
+@pytest.mark.parametrize("peer_index", [0, 1])
+def test_batch_omits_the_producer_if_it_fits_only_without_it(
+    peers: Sequence[PeerProcess], peer_index: int
+) -> None:
+    namespace = f"a.full{peer_index}"
+
+    def create(payload_bytes: int) -> grpc.StatusCode:
+        task = pb.CreateTaskRequest(namespace=namespace, payload=bytes(payload_bytes))
+        return call(peers[peer_index], Rpc.CREATE_TASKS, pb.CreateTasksRequest(tasks=[task] * 1_000))
+
+    # Release 0.10.0 accepts the first batch, which has about 40 bytes to spare for each task.
+    assert create(8_240) is grpc.StatusCode.OK
+    assert create(8_389) is grpc.StatusCode.INVALID_ARGUMENT
+
+    sql = f"SELECT created_by, producer_host, producer_process FROM all_tasks WHERE namespace = '{namespace}'"
+    wait_for(lambda: len(select(peers[0], sql)) == 1_000, "the tasks")
+    assert set(select(peers[0], sql)) == {("ada", None, None)}

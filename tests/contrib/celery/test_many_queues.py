@@ -56,3 +56,27 @@ def test_worker_exits_with_an_error_if_a_queue_is_rejected(cluster: TestCluster,
         shop.app.control.add_consumer("x" * 300)
         assert worker.wait(HANG_TIMEOUT_S) == 1
     assert "Unrecoverable error: InvalidArgument" in log.read_text()
+
+
+@pytest.mark.parametrize("unusable", ["order*", "order\x01"], ids=["pattern", "control character"])
+def test_consumer_ignores_a_queue_that_cannot_have_tasks(
+    cluster: TestCluster, caplog: pytest.LogCaptureFixture, unusable: str
+) -> None:
+    name = uuid4().hex
+    received: list[Any] = []
+
+    def has_received() -> bool:
+        with suppress(TimeoutError):
+            connection.drain_events(timeout=0.1)
+        return bool(received)
+
+    with Connection(f"z4://{cluster.address}/{name}") as connection, closing(connection.channel()) as channel:
+        for queue in ("orders", "mail"):
+            connection.Producer(channel).publish(queue, routing_key=queue)
+        for queue in (unusable, "mail"):
+            channel.basic_consume(queue, no_ack=True, callback=received.append, consumer_tag=queue)
+        wait_for(has_received, "the message of the other queue")
+
+        tasks = cluster.client.list(f"{name}.orders", linearizable=True)
+        assert [task.state for task in tasks] == ["scheduled"]
+    assert f"ignores the queue {unusable!r}" in caplog.text

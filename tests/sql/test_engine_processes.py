@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 import socket
+import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -222,3 +224,36 @@ async def test_no_child_outlives_the_sql_process(tmp_path: Path, number: signal.
         await until(lambda: all(map(has_exited, children)))
         with pytest.raises(pymysql.MySQLError):
             await running
+
+
+def test_first_process_of_a_container_reaps_the_children_of_a_crashed_sql_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    container = ["unshare", "--map-root-user", "--pid", "--kill-child", "--mount-proc"]
+    if not shutil.which("unshare") or subprocess.run([*container, "true"], check=False).returncode:
+        pytest.skip("this system does not allow PID namespaces")
+
+    with LocalCluster(tmp_path, free_ports(1)) as cluster, ExitStack() as cleanup:
+        (peer,) = cluster.peers
+        command = [*container, *peer.command()]
+        monkeypatch.setattr(peer, "command", lambda: command)
+        cleanup.callback(peer.kill)  # unshare ignores SIGTERM.
+        cluster.form()
+        with connect(peer.ports.sql) as connection:
+            query(connection, AGGREGATE)
+        # These are the IDs outside the namespace, because only the peer sees the new /proc.
+        init, sql, *orphans = list_descendants(peer.pid or 0)
+        assert orphans
+
+        def restart_sql_process(pid: int) -> int:
+            starts = peer.log.read_text().count("sql_process_ready")
+            os.kill(pid, signal.SIGKILL)
+            wait_for(lambda: peer.log.read_text().count("sql_process_ready") > starts, "the restart")
+            wait_for(lambda: all(map(has_exited, orphans)), "the exit of the orphans")
+            return next(child for child in list_descendants(init) if not has_exited(child))
+
+        # An orphan that exits after the first restart is reaped at the second one.
+        sql = restart_sql_process(sql)
+        restart_sql_process(sql)
+
+        assert set(orphans).isdisjoint(list_descendants(init))

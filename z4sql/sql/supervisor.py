@@ -160,6 +160,7 @@ class SqlSupervisor:
                 backoff_s = _INITIAL_BACKOFF_S
             _log.warning("sql_process_exited", code=code, restart_in_s=backoff_s)
             await asyncio.sleep(backoff_s)
+            _reap_orphans()
             backoff_s = min(backoff_s * 2, _MAX_BACKOFF_S)
             self.restarts += 1
 
@@ -219,3 +220,18 @@ async def _kill_when_stuck(process: asyncio.subprocess.Process, watchdog: Watchd
     _log.error("sql_process_stuck", reason=reason)
     with contextlib.suppress(ProcessLookupError):
         process.kill()
+
+
+def _reap_orphans() -> None:
+    """Reap the template of an exited SQL process, which the peer inherits if it is PID 1 of a container.
+
+    Call this only while there is no SQL process, whose exit status belongs to asyncio.
+    """
+    if os.getpid() != 1:
+        return
+
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            pid, _ = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                return

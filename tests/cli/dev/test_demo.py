@@ -24,6 +24,16 @@ from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
 
 INCIDENT_QUERY = "SELECT DISTINCT error_type, worker FROM recent_failures"
+RUN_AND_CHECK_THREADS = """
+import atexit, runpy, threading
+
+@atexit.register
+def check_threads():
+    # A worker that outlives the interpreter crashes it only rarely, so the exit status is not enough.
+    assert "demo workers" not in [thread.name for thread in threading.enumerate()]
+
+runpy.run_module("z4sql.cli.z4", run_name="__main__")
+"""
 
 
 @pytest.mark.system
@@ -33,7 +43,7 @@ def test_demo_stages_an_incident_on_an_existing_cluster() -> None:
     The demo runs this way in containers, where it may start before the peers.
     """
     with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
-        command = [sys.executable, "-m", "z4sql.cli.z4", "demo", "-t", cluster.address]
+        command = [sys.executable, "-c", RUN_AND_CHECK_THREADS, "demo", "-t", cluster.address]
         demo = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
 
         def find_incident() -> list[list[object]]:

@@ -15,6 +15,7 @@ import tempfile
 import textwrap
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from itertools import chain, islice
 from pathlib import Path
@@ -93,10 +94,10 @@ def run_traffic(endpoints: Sequence[str]) -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         _wait_until_writable(endpoints)
-        demo_traffic.start(endpoints)
-        print(f"sending demo traffic to {', '.join(endpoints)}", flush=True)
-        while True:
-            signal.pause()
+        with demo_traffic.run(endpoints):
+            print(f"sending demo traffic to {', '.join(endpoints)}", flush=True)
+            while True:
+                signal.pause()
     except Z4Error as problem:
         print(f"z4 demo: {problem}", file=sys.stderr)
         return 1
@@ -122,7 +123,7 @@ def _demonstrate(directory: Path, *, once: bool, whole_year: bool) -> None:
         print(f"Some default ports are in use ({', '.join(map(str, busy))}), so the demo uses other ports.")
         ports = free_ports(_PEERS)
 
-    with LocalCluster(directory, ports) as cluster:
+    with LocalCluster(directory, ports) as cluster, ExitStack() as cleanup:
         # Local peers ignore the settings in the environment, but error 3024 advises raising this one.
         if timeout := os.environ.get(_STATEMENT_TIMEOUT_VARIABLE):
             for peer in cluster.peers:
@@ -134,7 +135,7 @@ def _demonstrate(directory: Path, *, once: bool, whole_year: bool) -> None:
         endpoints = [peer.service_address for peer in cluster.peers]
 
         # Start this first, so that the console shows live traffic and no tasks that are years late.
-        demo_traffic.start(endpoints, HISTORICAL_NAMESPACES)
+        cleanup.enter_context(demo_traffic.run(endpoints, HISTORICAL_NAMESPACES))
         print(f"The cluster is running. Its web console is at http://{cluster.peers[0].service_address}/")
 
         if data_file() is None:

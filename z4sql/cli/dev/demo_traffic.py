@@ -10,6 +10,8 @@ import logging
 import os
 import threading
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Final
@@ -83,8 +85,9 @@ class _Airline:
         self.offer_upgrade = offer_upgrade
 
 
-def start(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -> None:
-    """Start the demo's workers in a background thread, and create tasks that are due over the next hours.
+@contextmanager
+def run(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -> Iterator[None]:
+    """Create tasks that are due over the next hours, and run the demo's workers until the context exits.
 
     Args:
         endpoints: The service addresses of the cluster.
@@ -104,16 +107,36 @@ def start(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -
         with change_reason("The prices in the offers are wrong"):
             client.namespaces.pause(airline.offer_upgrade.namespace)
 
-        running = _run_workers(workers)
-        threading.Thread(target=asyncio.run, args=(running,), name="demo workers", daemon=True).start()
+        with _run_workers(workers):
+            tasks = _generate_departures(airline, datetime.now(UTC) + _START_DELAY)
+            while batch := list(islice(tasks, _BATCH_SIZE)):
+                client.create_many(batch)
+            yield
 
-        tasks = _generate_departures(airline, datetime.now(UTC) + _START_DELAY)
-        while batch := list(islice(tasks, _BATCH_SIZE)):
-            client.create_many(batch)
+
+@contextmanager
+def _run_workers(workers: dict[str, _Airline]) -> Iterator[None]:
+    """Run the workers in a background thread, and wait for their shutdown when the context exits."""
+    lifetime: Future[None] = Future()
+    thread = threading.Thread(
+        target=asyncio.run, args=(_serve(workers, lifetime),), name="demo workers", daemon=True
+    )
+    thread.start()
+    try:
+        yield
+    finally:
+        # gRPC's threads can crash the process if a worker is still running when the interpreter exits.
+        lifetime.cancel()
+        thread.join()
 
 
-async def _run_workers(workers: dict[str, _Airline]) -> None:
-    await asyncio.gather(*(airline.app.run_worker_async(name=name) for name, airline in workers.items()))
+async def _serve(workers: dict[str, _Airline], lifetime: Future[None]) -> None:
+    """Run the workers until `lifetime` is canceled."""
+    with suppress(asyncio.CancelledError):
+        async with asyncio.TaskGroup() as group:
+            for name, airline in workers.items():
+                group.create_task(airline.app.run_worker_async(name=name))
+            await asyncio.wrap_future(lifetime)
 
 
 def _generate_departures(airline: _Airline, start_at: datetime) -> Iterator[NewTask]:

@@ -60,7 +60,7 @@ def test_audit_covers_every_extra_that_users_install() -> None:
         extras |= set(
             tomllib.loads((project / "pyproject.toml").read_text())["project"]["optional-dependencies"]
         )
-    for_development = {"demo", "dev", "docs", "engines", "rivals", "system-tests", "test"}
+    for_development = {"demo", "dev", "docs", "engines", "plots", "rivals", "system-tests", "test"}
     assert (
         set(re.findall(r"--extra (\S+)", make(ROOT, "--dry-run", "audit").stdout)) == extras - for_development
     )

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pymysql
 import pytest
 
 from tests.metrics import sample_metrics
-from tests.waiting import wait_for
+from tests.sql.process_tree import measure_anonymous_bytes
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.tls import TlsFiles
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
-from z4sql.runtime.budget import CacheSizes
+from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.runtime.budget import CacheSizes, choose_budget_bytes
 from z4sql.server.config import ConfigError, load
-from z4sql.sql.options import ProcessOptions
+from z4sql.sql.options import MAX_TIMEOUT_MS, ProcessOptions
 
 pytestmark = pytest.mark.system
 
@@ -90,6 +94,33 @@ def test_query_memory_can_be_set_independently_of_the_budget(tmp_path: Path) -> 
         cluster.form()
         with pytest.raises(pymysql.MySQLError, match="1104.*77"):
             run_large_query(cluster.peers[0])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="memory is measured through /proc")
+def test_concurrent_scans_of_payloads_fit_the_smallest_recommended_container(tmp_path: Path) -> None:
+    container_bytes = 700_000_000
+    with LocalCluster(tmp_path, free_ports(1)) as cluster, ThreadPoolExecutor(8) as clients:
+        (peer,) = cluster.peers
+        peer.environment["Z4_MEMORY_BUDGET"] = str(choose_budget_bytes(container_bytes))
+        peer.environment["Z4_SQL_STATEMENT_TIMEOUT"] = f"{MAX_TIMEOUT_MS}ms"
+        cluster.form()
+        with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+            for _ in range(20):
+                client.create_many([NewTask("n", payload=bytes(1_500))] * 1_000)
+
+        def scan_repeatedly() -> None:
+            for _ in range(3):
+                try:
+                    assert query_value(peer, f"SELECT SUM(LENGTH(HEX(payload))) {TASKS}") == 60_000_000
+                except pymysql.MySQLError as error:
+                    # Together, the queries are close to their own limit.
+                    assert error.args[0] == ErrorCode.TOO_BIG_SELECT
+
+        scans = [clients.submit(scan_repeatedly) for _ in range(8)]
+        while wait(scans, timeout=0.02).not_done:
+            assert measure_anonymous_bytes(peer.pid or 0) < container_bytes
+        for scan in scans:
+            scan.result()
 
 
 @pytest.mark.parametrize(

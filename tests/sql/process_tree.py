@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -44,6 +45,16 @@ def measure_cpu_s(pid: int) -> float:
         # The fields are utime, stime, cutime and cstime.
         ticks += sum(map(int, _read_stat(Path(f"/proc/{member}"))[11:15]))
     return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def measure_anonymous_bytes(pid: int) -> int:
+    """Return the memory of a process and its descendants, without files. A shared page counts once."""
+    total_kib = 0
+    for member in (pid, *list_descendants(pid)):
+        with suppress(OSError):
+            sizes = Path(f"/proc/{member}/smaps_rollup").read_text()
+            total_kib += sum(map(int, re.findall(r"^Pss_Anon: +(\d+) kB", sizes, re.MULTILINE)))
+    return total_kib << 10
 
 
 def list_descriptors(pid: int) -> dict[int, str]:

@@ -36,7 +36,7 @@ storage:
   class: ""
 
 # A peer sizes its caches for half of the memory limit, up to 1.6 GB. For a light load, set both the request and the
-# limit to 700M.
+# limit to 1G.
 # To choose the sizes yourself, add Z4_MEMORY_BUDGET and Z4_SQL_QUERY_MEMORY to `settings`. See docs/how-to/size-a-peer.md.
 resources:
   requests: {cpu: "1", memory: 2Gi}

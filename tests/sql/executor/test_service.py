@@ -8,6 +8,7 @@ from datetime import datetime, timedelta, timezone, tzinfo
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
+import pyarrow as pa
 import pytest
 from structlog.testing import capture_logs
 
@@ -20,6 +21,7 @@ from z4sql.mysql.errors import LimitExceeded, SqlError, TimedOut, Unbounded
 from z4sql.mysql.parser.grammar import parse
 from z4sql.mysql.result import ResultSet
 from z4sql.sql.executor.executor import QueryService, QuerySettings
+from z4sql.sql.scan.columns.record_columns import JoinedRecords
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 
@@ -205,6 +207,18 @@ async def test_row_and_byte_limits_are_named_in_the_error(large: Setting) -> Non
             with capture_logs() as events, pytest.raises(LimitExceeded, match=words):
                 await large.rows(statement, limits=limits)
             assert not [event for event in events if event["log_level"] == "error"]
+
+
+@pytest.mark.parametrize("columns", ["payload", "MAX(HEX(payload))"])
+async def test_failed_allocation_in_a_scan_is_error_1104(
+    large: Setting, monkeypatch: pytest.MonkeyPatch, columns: str
+) -> None:
+    sql = f"SELECT {columns} FROM tasks WHERE {ALL}"
+    with monkeypatch.context() as patch, pytest.raises(LimitExceeded, match="no memory left"):
+        patch.setattr(JoinedRecords, "of", lambda _: pa.allocate_buffer(1 << 60))
+        await large.rows(sql)
+
+    assert await large.rows(sql)
 
 
 SLOW = (

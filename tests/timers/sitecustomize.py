@@ -20,6 +20,10 @@ from collections import namedtuple
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftcore.host.runner import ReplicaRunner
 
 VARIABLE = "TESTS_CHANGED_TIMERS"
 """The environment variable that holds the names of the timers to change, separated by spaces."""
@@ -27,6 +31,8 @@ VARIABLE = "TESTS_CHANGED_TIMERS"
 Timer = namedtuple("Timer", ["module", "attribute", "value"])
 """A constant or the default of a dataclass field, as ``Class.field``, and its value in tests."""
 
+_REPLICAS_MODULE = "raftcore.host.replicas"
+_CAMPAIGN_INTERVAL_S = 5.0
 _DAY_S = 86_400
 _DAY_US = _DAY_S * 1_000_000
 
@@ -93,6 +99,28 @@ def change_timer(module: ModuleType, timer: Timer) -> None:
     constructor.__defaults__ = tuple(defaults.values())
 
 
+def repeat_first_campaign(module: ModuleType) -> None:
+    """Make a new shard campaign until it has a leader, given the module that defines ``Replicas``.
+
+    The first request for votes is lost if another peer has not yet created its replica. In production, the
+    election timeout repeats it, but a test would wait for `UNREACHED_ELECTION_TIMEOUT`.
+    """
+    campaign = module.Replicas._campaign
+
+    def campaign_until_elected(replicas: object, runner: ReplicaRunner) -> None:
+        state = runner.replica.state
+        if runner.stopped or state.leader != module.NO_NODE:
+            return
+
+        # A candidate starts another election only at its deadline.
+        state.election_deadline = state.now
+        campaign(replicas, runner)
+        loop = module.asyncio.get_running_loop()
+        loop.call_later(_CAMPAIGN_INTERVAL_S, campaign_until_elected, replicas, runner)
+
+    module.Replicas._campaign = campaign_until_elected
+
+
 class _Loader(SourceFileLoader):
     def __init__(self, name: str, path: str, timers: list[Timer]) -> None:
         super().__init__(name, path)
@@ -105,18 +133,25 @@ class _Loader(SourceFileLoader):
             with suppress(AttributeError):
                 change_timer(module, timer)
 
+        if self.name == _REPLICAS_MODULE:
+            with suppress(AttributeError):
+                repeat_first_campaign(module)
+
 
 class _Finder:
-    def __init__(self, timers: list[Timer]) -> None:
-        self._timers = timers
+    def __init__(self, names: list[str]) -> None:
+        self._timers = [timer for name in names for timer in TIMERS[name]]
+        self._modules = {timer.module for timer in self._timers}
+        if ELECTION in names:
+            self._modules.add(_REPLICAS_MODULE)
 
     def find_spec(self, name: str, path: list[str] | None, _target: object = None) -> ModuleSpec | None:
         # In release 0.8.0, the package `z4sql.server.delivery` was named `z4sql.delivery`.
         current_name = name.replace("z4sql.delivery.", "z4sql.server.delivery.")
-        timers = [timer for timer in self._timers if timer.module == current_name]
-        if not timers:
+        if current_name not in self._modules:
             return None
 
+        timers = [timer for timer in self._timers if timer.module == current_name]
         spec = PathFinder.find_spec(name, path)
         if spec is not None and spec.origin:
             spec.loader = _Loader(name, spec.origin, timers)
@@ -124,5 +159,4 @@ class _Finder:
 
 
 if __name__ == "sitecustomize" and os.environ.get(VARIABLE):
-    changed = [timer for name in os.environ[VARIABLE].split() for timer in TIMERS[name]]
-    sys.meta_path.insert(0, _Finder(changed))  # type: ignore[arg-type]
+    sys.meta_path.insert(0, _Finder(os.environ[VARIABLE].split()))  # type: ignore[arg-type]

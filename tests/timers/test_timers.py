@@ -5,10 +5,14 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.timers.sitecustomize import ELECTION, TIMERS, VARIABLE
+from tests.waiting import HANG_TIMEOUT_S
+from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
+from z4sql.client import Client
 
 pytestmark = [pytest.mark.system, pytest.mark.real_timers("outage")]
 
@@ -24,6 +28,48 @@ for argument in sys.argv[1:]:
     else:
         print(getattr(module, name))
 """
+
+LATE_SERVER = """
+import asyncio, os, sys
+from raftcore.cluster import placement
+from raftcore.host.replicas import Replicas
+from z4sql.cli.z4 import main
+from z4sql.server import config
+
+config._MAX_ELECTION_TIMEOUT = "1h"
+plan_creations = placement._creations
+create = Replicas._create
+
+def plan_creations_for_two(shard, desired, observed, hosts):
+    if len(observed.first.voters) == 2:
+        yield from plan_creations(shard, desired, observed, hosts)
+
+async def create_late(*arguments):
+    await asyncio.sleep(1)
+    await create(*arguments)
+
+if os.environ["Z4_BOOTSTRAP_CLUSTER"] == "true":
+    placement._creations = plan_creations_for_two
+else:
+    Replicas._create = create_late
+sys.argv = ["z4", "server"]
+sys.exit(main())
+"""
+"""A peer whose new shards wait for a follower, which then misses the first request for its vote."""
+
+
+def test_new_shard_elects_a_leader_although_the_election_timeout_is_unreachable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with LocalCluster(tmp_path, free_ports(2), sql=False) as cluster:
+        for peer in cluster.peers:
+            monkeypatch.setattr(peer, "command", lambda: [sys.executable, "-c", LATE_SERVER])
+            peer.environment["Z4_ELECTION_TIMEOUT"] = "1h"
+        cluster.form()
+
+        with Client(cluster.peers[0].service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+            client.keys.set("key", b"value")
+            assert client.keys.get("key").value == b"value"
 
 
 def test_child_process_has_the_real_value_of_only_the_requested_timer() -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-import re
 from contextlib import suppress
 from pathlib import Path
+
+from z4sql.runtime.memory import measure_children_bytes, measure_private_bytes
 
 
 def list_descendants(pid: int) -> list[int]:
@@ -49,12 +50,7 @@ def measure_cpu_s(pid: int) -> float:
 
 def measure_anonymous_bytes(pid: int) -> int:
     """Return the memory of a process and its descendants, without files. A shared page counts once."""
-    total_kib = 0
-    for member in (pid, *list_descendants(pid)):
-        with suppress(OSError):
-            sizes = Path(f"/proc/{member}/smaps_rollup").read_text()
-            total_kib += sum(map(int, re.findall(r"^Pss_Anon: +(\d+) kB", sizes, re.MULTILINE)))
-    return total_kib << 10
+    return measure_private_bytes(pid) + measure_children_bytes(pid, list_descendants(pid))
 
 
 def list_descriptors(pid: int) -> dict[int, str]:

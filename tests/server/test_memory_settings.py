@@ -97,7 +97,7 @@ def test_query_memory_can_be_set_independently_of_the_budget(tmp_path: Path) -> 
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is measured through /proc")
-def test_concurrent_scans_of_payloads_fit_the_smallest_recommended_container(tmp_path: Path) -> None:
+def test_concurrent_scans_of_payloads_fit_a_container_of_700_mb(tmp_path: Path) -> None:
     container_bytes = 700_000_000
     with LocalCluster(tmp_path, free_ports(1)) as cluster, ThreadPoolExecutor(8) as clients:
         (peer,) = cluster.peers
@@ -108,19 +108,24 @@ def test_concurrent_scans_of_payloads_fit_the_smallest_recommended_container(tmp
             for _ in range(20):
                 client.create_many([NewTask("n", payload=bytes(1_500))] * 1_000)
 
-        def scan_repeatedly() -> None:
+        def scan_repeatedly() -> list[object]:
+            sums = []
             for _ in range(3):
                 try:
-                    assert query_value(peer, f"SELECT SUM(LENGTH(HEX(payload))) {TASKS}") == 60_000_000
+                    sums.append(query_value(peer, f"SELECT SUM(LENGTH(HEX(payload))) {TASKS}"))
                 except pymysql.MySQLError as error:
                     # Together, the queries are close to their own limit.
                     assert error.args[0] == ErrorCode.TOO_BIG_SELECT
+            return sums
 
         scans = [clients.submit(scan_repeatedly) for _ in range(8)]
+        peak_bytes = 0
         while wait(scans, timeout=0.02).not_done:
-            assert measure_anonymous_bytes(peer.pid or 0) < container_bytes
-        for scan in scans:
-            scan.result()
+            peak_bytes = max(peak_bytes, measure_anonymous_bytes(peer.pid or 0))
+
+        # The set is empty if every scan was rejected.
+        assert {total for scan in scans for total in scan.result()} == {60_000_000}
+        assert 0 < peak_bytes < container_bytes
 
 
 @pytest.mark.parametrize(

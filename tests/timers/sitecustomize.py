@@ -134,6 +134,7 @@ class _Loader(SourceFileLoader):
                 change_timer(module, timer)
 
         if self.name == _REPLICAS_MODULE:
+            # An earlier release may lack the method too. The same tests check the current one.
             with suppress(AttributeError):
                 repeat_first_campaign(module)
 

@@ -30,8 +30,10 @@ for argument in sys.argv[1:]:
 """
 
 LATE_SERVER = """
-import asyncio, os, sys
+import asyncio, collections, os, sys
 from raftcore.cluster import placement
+from raftcore.core.messages import Vote
+from raftcore.host.loop import HostLoop
 from raftcore.host.replicas import Replicas
 from z4sql.cli.z4 import main
 from z4sql.server import config
@@ -39,18 +41,27 @@ from z4sql.server import config
 config._MAX_ELECTION_TIMEOUT = "1h"
 plan_creations = placement._creations
 create = Replicas._create
+receive = HostLoop.receive
+vote_requested = collections.defaultdict(asyncio.Event)
 
 def plan_creations_for_two(shard, desired, observed, hosts):
     if len(observed.first.voters) == 2:
         yield from plan_creations(shard, desired, observed, hosts)
 
-async def create_late(*arguments):
-    await asyncio.sleep(1)
-    await create(*arguments)
+def receive_and_report_votes(loop, messages, source):
+    receive(loop, messages, source)
+    for message in messages:
+        if isinstance(message, Vote):
+            vote_requested[message.shard].set()
+
+async def create_late(replicas, created, parent):
+    await vote_requested[created.shard].wait()
+    await create(replicas, created, parent)
 
 if os.environ["Z4_BOOTSTRAP_CLUSTER"] == "true":
     placement._creations = plan_creations_for_two
 else:
+    HostLoop.receive = receive_and_report_votes
     Replicas._create = create_late
 sys.argv = ["z4", "server"]
 sys.exit(main())

@@ -72,6 +72,10 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
         lost = leader(cluster)
         ticks = client.schedules.set(f"ticks-{mode}", every=timedelta(seconds=1), overlap="all")
 
+        def is_finished() -> bool:
+            # After the failover, the client may read from a follower that has not yet applied the creates.
+            return not list(client.list(namespace, states=["scheduled", "leased"], linearizable=True))
+
         thread.start()
         try:
             wait_for(lambda: len(calls) >= count // 4, "a quarter of the handlers to start")
@@ -79,7 +83,7 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
                 lost.kill()
             else:
                 lost.stop()
-            wait_for(lambda: not list(client.list(namespace, states=["scheduled", "leased"])), "all tasks")
+            wait_for(is_finished, "all tasks")
         finally:
             worker.stop()
             thread.join(HANG_TIMEOUT_S)

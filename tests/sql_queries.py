@@ -6,7 +6,16 @@ from typing import Any
 
 import pymysql
 
+from tests.waiting import wait_for
+from z4sql.cli.dev.local_cluster import PeerProcess, is_serving_sql
+
 Row = tuple[Any, ...]
+
+
+def wait_for_first_replica(peer: PeerProcess) -> None:
+    """Wait until a new peer can run queries. Its SQL port already responds before it has joined a cluster."""
+    wait_for(lambda: is_serving_sql(peer.ports.sql), f"the SQL port of {peer.name}")
+    wait_for(lambda: "sql_replica_started" in peer.log.read_text(), f"the SQL replica of {peer.name}")
 
 
 def connect(port: int, user: str = "root", password: str = "") -> pymysql.Connection[Any]:

@@ -11,10 +11,11 @@ import httpx
 import pytest
 
 from tests.cli.runner import run_cli
+from tests.sql_queries import wait_for_first_replica
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import new_token, token_hash
 from z4sql.app import App
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AccessDenied, Client, NewTask
 from z4sql.proto.rpcs import Rpc
 
@@ -42,7 +43,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
     with LocalCluster(directory, free_ports(1)) as cluster:
         cluster.peers[0].environment["Z4_ACCESS_FILE"] = str(access)
         cluster.start_joining()
-        wait_for(lambda: is_serving_sql(cluster.peers[0].ports.sql), "the SQL port")
+        wait_for_first_replica(cluster.peers[0])
         yield cluster.peers[0]
 
 

@@ -22,11 +22,12 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.json_format import MessageToDict, ParseDict
 from google.protobuf.message_factory import GetMessageClass
 
+from tests.sql_queries import wait_for_first_replica
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.throttle import FIRST_DELAY_S
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import DECLARATIONS
 from z4sql.runtime.namespace_metrics import MAX_LABELS
@@ -77,7 +78,7 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
         cluster.wait_ready()
         for peer in cluster.peers:
             wait_for(lambda peer=peer: is_writable(peer), "a key store")
-        wait_for(lambda: is_serving_sql(cluster.peers[0].ports.sql), "the SQL port")
+        wait_for_first_replica(cluster.peers[0])
         yield cluster.peers
 
 

@@ -19,7 +19,7 @@ import pymysql
 import pytest
 
 from tests.server.diagnostics.brevity import check_brevity
-from tests.sql_queries import query_replica
+from tests.sql_queries import query_replica, wait_for_first_replica
 from tests.system.support.releases import run_source, write_patch
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
@@ -243,8 +243,8 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
             peer.environment["Z4_ACCESS_FILE"] = str(directory / "access.toml")
         second.environment["Z4_SQL_ENABLED"] = "false"
         peers.start_joining()
+        wait_for_first_replica(first)
         port = first.ports.sql
-        wait_for(lambda: is_serving_sql(port), "the SQL port")
 
         def select(sql: str, user: str = "ada") -> list[tuple[Any, ...]]:
             return query_replica(port, sql, user=user, password="pw")

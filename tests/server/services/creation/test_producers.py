@@ -12,11 +12,11 @@ import httpx
 import pytest
 from google.protobuf.message import Message
 
-from tests.sql_queries import query, query_replica
+from tests.sql_queries import query, query_replica, wait_for_first_replica
 from tests.system.support.releases import run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -47,7 +47,8 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sequence[PeerPro
         for peer in cluster.peers:
             peer.environment["Z4_ACCESS_FILE"] = str(directory / "access.toml")
         cluster.start_joining()
-        wait_for(lambda: all(is_serving_sql(peer.ports.sql) for peer in cluster.peers), "the SQL ports")
+        for peer in cluster.peers:
+            wait_for_first_replica(peer)
         sql = "SELECT role FROM members ORDER BY role"
         wait_for(lambda: select(cluster.peers[0], sql) == [("follower",), ("leader",)], "two voters")
         yield cluster.peers
@@ -181,7 +182,8 @@ def test_leader_of_an_older_release_causes_no_error(tmp_path: Path) -> None:
         old, new = cluster.peers
         run_source(old, source_of("0.10.0", tmp_path))
         cluster.start_joining()
-        wait_for(lambda: all(is_serving_sql(peer.ports.sql) for peer in cluster.peers), "the SQL ports")
+        for peer in cluster.peers:
+            wait_for_first_replica(peer)
 
         for peer in cluster.peers:
             count = create_with_every_rpc(peer, "large", {"key": "x" * 20_000})

@@ -330,8 +330,15 @@ def test_worker_that_is_lost_after_sending_a_retry_does_not_revoke_the_task(
     signature = echo.s(1).on_error(tasks.record_error.s(str(errors)))
     first = signature.apply_async(eta=datetime.now(UTC))
     with shop.client.consume(shop.namespace, limit=1) as deliveries:
-        next(iter(deliveries))
-        signature.apply_async(task_id=first.id, retries=1, countdown=3600)
+        payload = next(iter(deliveries)).task.payload
+        shop.client.create(
+            shop.namespace,
+            payload=payload,
+            delay=3600,
+            metadata={"task": "echo", "task_id": first.id},
+            unique_key=first.id,
+            on_existing="replace",
+        )
     wait_for(
         lambda: {task.state for task in shop.find_tasks(first)} == {"canceled", "scheduled"}, "the cancel"
     )

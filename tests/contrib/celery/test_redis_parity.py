@@ -58,6 +58,20 @@ def retries(app: Celery, path: Path) -> Any:
     return [get(result) for result in [tasks.flaky.delay(*variant) for variant in variants]]
 
 
+@expect(list("abcdef"))
+def several_retries_of_one_attempt(app: Celery, path: Path) -> Any:
+    tasks.retry_each.delay(str(path), list("abc"), style="continue")
+    tasks.retry_each.delay(str(path), list("def"), style="catch")
+    return sorted(wait_for_lines(path, 6))
+
+
+@expect(["retried", "waiting"])
+def retry_with_the_id_of_a_waiting_task(app: Celery, path: Path) -> Any:
+    waiting = tasks.retry_each.apply_async((str(path), ["waiting"]), countdown=2)
+    tasks.retry_each.apply_async((str(path), ["retried"], "expected"), task_id=waiting.id)
+    return sorted(wait_for_lines(path, 2))
+
+
 @expect(["FAILURE ConnectionError", "FAILURE ValueError"])
 def exhausted_retries(app: Celery, path: Path) -> Any:
     return [get(tasks.flaky.delay(5, {"max_retries": 2})), get(tasks.fail_late.delay("bo"))]

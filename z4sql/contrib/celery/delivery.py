@@ -16,6 +16,7 @@ class Delivery(NamedTuple):
     lease_token: int
     attempts: int
     priority: int
+    unique_key: str
     origin: dict[str, str]
     leased_at_us: int
     """The cluster's time at the start of the lease."""

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
+from itertools import product
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
@@ -29,7 +30,7 @@ from z4sql.access.users import format_password_hashes, new_token, password_hashe
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.rpcs import DECLARATIONS
+from z4sql.proto.rpcs import DECLARATIONS, Idempotency
 from z4sql.runtime.namespace_metrics import MAX_LABELS
 from z4sql.sql.catalog.z4_tables import TABLES
 
@@ -622,11 +623,53 @@ def test_no_list_of_any_interface_includes_a_hidden_namespace(peers: list[PeerPr
     )
     assert {row["namespace"] for row in json.loads(rows["rows"])} == {OWN}
 
-    # The permission check accepts an empty name, so no handler may take it for all namespaces.
-    for path, method in METHODS.items():
-        if DECLARATIONS[path].role == "read" and not method.server_streaming:
-            _, text = http(peer, path, "tenant", {})
-            assert HIDDEN not in text, path
+
+def build_read_requests(kind: Descriptor) -> Iterator[Json]:
+    """Yield requests with every combination of the Boolean fields, both without a name and with `OWN`.
+
+    The permission check accepts an empty name, so no handler may take it for all namespaces.
+    """
+    flags = [field.name for field in kind.fields if field.type == field.TYPE_BOOL]
+    own_names = {name: OWN for name in ("namespace", "key", "prefix") if name in kind.fields_by_name}
+    bases = [{}, own_names] if own_names else [{}]
+    if "table" in kind.fields_by_name:
+        tables = [table.name for table in TABLES if table.live]
+        bases = [base | {"table": table, "namespaces": ["*"]} for base in bases for table in tables]
+
+    for base, values in product(bases, product((False, True), repeat=len(flags))):
+        yield base | dict(zip(flags, values, strict=True))
+
+
+def read_first_response(peer: PeerProcess, path: str, user: str, request: Json) -> str:
+    """Return the first response of any method as text, or its error."""
+    method = METHODS[path]
+    data = ParseDict(request, GetMessageClass(method.input_type)()).SerializeToString()
+    metadata = (("authorization", f"Bearer {TOKENS[user]}"),)
+    with grpc.insecure_channel(peer.service_address) as channel:
+        responses = channel.unary_stream(path)(data, timeout=HANG_TIMEOUT_S, metadata=metadata)
+        try:
+            return repr(next(responses))
+        except grpc.RpcError as error:
+            return f"{error.details()} {error.trailing_metadata()}"
+
+
+@pytest.mark.usefixtures("filled_namespaces")
+def test_no_read_at_the_leader_or_a_follower_reveals_a_hidden_namespace(peers: list[PeerProcess]) -> None:
+    """A follower calls the leader with the peer token, so a check in a handler does not see the tenant."""
+    for peer in peers:
+        invalid_task = {"namespace": HIDDEN, "on_existing": "unknown"}
+        assert http(peer, "/z4.Collection/CreateTask", "root", invalid_task)[0] == 400
+
+    reads = [path for path in METHODS if DECLARATIONS[path].idempotency is Idempotency.READ_ONLY]
+    revealing = set()
+    for peer, path in product(peers, reads):
+        for request in build_read_requests(METHODS[path].input_type):
+            assert HIDDEN not in read_first_response(peer, path, "tenant", request), (path, request)
+            if HIDDEN in read_first_response(peer, path, "reader", request):
+                revealing.add(path)
+
+    # The same requests show the name to a user who may read all namespaces.
+    assert revealing >= {"/z4.Admin/GetClusterInfo", "/z4.Admin/GetRows", "/z4.KeyValue/ListKeys"}
 
 
 def wait_for_text(peer: PeerProcess, path: str, user: str, body: object, text: str) -> str:

@@ -7,13 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.samples import examples
+from tests.sql.scan.row_by_row import SmallRowBatch
 from z4sql.proto.fields import Extra
 from z4sql.sql.scan.columns.record_columns import (
-    MAX_SMALL_BATCH_ROWS,
     TYPES,
     JoinedRecords,
     Rows,
-    SmallRowBatch,
     join_key_suffixes,
 )
 from z4sql.tasks.formats.clock_steps import ClockSteps
@@ -104,7 +103,7 @@ def _clock(draw: st.DrawFn) -> ClockSteps:
 
 
 @examples(150)
-@given(st.lists(_task(), min_size=1, max_size=MAX_SMALL_BATCH_ROWS), _clock())
+@given(st.lists(_task(), min_size=1, max_size=48), _clock())
 def test_row_by_row_decoding_matches_bulk_decoding(
     tasks: list[tuple[bytes, bytes, bytes | None]], clock: ClockSteps
 ) -> None:

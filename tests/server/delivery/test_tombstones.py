@@ -21,6 +21,7 @@ from z4sql.tasks.commands.schedules import ScheduleCommands
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.lanes import lanes_in
+from z4sql.tasks.reading.finished_reader import FinishedReader
 from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import RangeChange, RangeKind
@@ -218,3 +219,27 @@ def test_old_task_behind_a_wrong_low_watermark_is_delivered(
         world.machine.close()
 
     run(scenario(), allows_repairs=True)
+
+
+def test_new_readers_do_not_skip_the_tombstones_of_retention(tmp_path, monkeypatch):
+    async def scenario():
+        world = CountingWorld(tmp_path, monkeypatch)
+        await world.add(2 * DELETED, 1, by_clock=True)
+        world.start_consumer()
+        await asyncio.sleep(10)
+        world.machine.sync()
+
+        await world.add(1, 3_600, by_clock=True)
+        await world.configure("n", SettingsChange(retention_seconds=1))
+        await asyncio.sleep(60)
+        for _ in range(2):
+            world.machine.sync()
+            await world.create([NewTask("other")])
+
+        before = world.count_skipped()
+        assert len(world.reader.page("n", 0, MAX_DELIVER_AT_US, limit=10).tasks) == 1
+        assert FinishedReader(world.store()).finished_before(b"n", world.monotonic_us(), 10) == []
+        assert world.count_skipped() - before < DELETED
+        world.machine.close()
+
+    run(scenario())

@@ -17,7 +17,7 @@ def test_merging_never_removes_or_restores_a_row(tmp_path: Path, seed: int) -> N
     rng, merger, live, merged = random.Random(seed), TombstoneMerger(), set[bytes](), 0
     keys = [
         bytes([kind, queue]) + number.to_bytes(24) + tail
-        for kind in b"abdlw"
+        for kind in b"abdfltw"
         for queue in (0, 255)
         for number in range(150)
         for tail in (b"", b"\0")

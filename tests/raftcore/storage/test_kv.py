@@ -459,3 +459,16 @@ def test_writes_that_fit_in_memory_succeed_while_the_disk_is_full(tmp_path: Path
         disk.empty()
         store.flush()
         assert store.get(b"later 2") == b"value of later 2"
+
+
+def test_manifest_is_replaced_before_it_grows_large(tmp_path):
+    """The MANIFEST records the first and the last key of each flush, so long keys make it grow quickly."""
+    key = bytes(50_000)
+    with closing(Store.open(tmp_path, wal=False)) as store:
+        for _ in range(40):
+            put(store, key)
+            store.flush()
+        assert max(file.stat().st_size for file in tmp_path.glob("MANIFEST-*")) < 2 << 20
+
+    with closing(Store.open(tmp_path, wal=False)) as store:
+        assert store.get(key) == b"value of " + key

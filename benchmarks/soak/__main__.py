@@ -96,6 +96,8 @@ class Soak:
             await far_ahead.load()
             await self._writes.create_schedules(options.schedules)
             self._print(f"loaded {options.tasks:,} tasks and {options.schedules:,} schedules")
+            if options.duration > options.warm_up:
+                await self._writes.fill_key_log()
             await self._apply_load()
             self._print("waiting for the last due tasks")
             end_ms = read_clock_ms()

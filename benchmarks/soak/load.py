@@ -39,6 +39,8 @@ _SOON_MS: Final = 2_000
 _OCCURRENCES_PER_SECOND: Final = 12
 _MIN_INTERVAL_S: Final = 20
 _SCHEDULE_CALLERS: Final = 16
+_KEY_LOG_ENTRIES: Final = 11_000
+"""The number of entries at which a Raft log is compacted."""
 _SEARCHED_TASKS: Final = 100
 _SCANNED: Final = timedelta(days=30)
 """The range of far due times that one scan reads, which keeps it within the statement timeout."""
@@ -112,6 +114,12 @@ class Writes:
                 self._ledger.add_schedule(number, to_ms(schedule.created_at), every_s * 1_000)
 
         await asyncio.gather(*(create() for _ in range(_SCHEDULE_CALLERS)))
+
+    async def fill_key_log(self) -> None:
+        """Fill the Raft log of the keys, whose cache would otherwise grow for hours like a leak."""
+        # Concurrent writes would share an entry.
+        for _ in range(_KEY_LOG_ENTRIES):
+            await self._retry(partial(self._client.keys.set, "soak/filler", os.urandom(100)))
 
     async def change_far_task(self, step: int) -> None:
         """Move a task that is due far ahead to another such time, make it due soon, or cancel it."""

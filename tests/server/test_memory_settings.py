@@ -47,6 +47,7 @@ def query_value(peer: PeerProcess, sql: str) -> object:
 def read_memory(peer: PeerProcess) -> dict[tuple[str, str], float]:
     metrics = sample_metrics(peer.ports.metrics, sql=True)
     assert metrics["z4_memory_budget_bytes"] == 320e6
+    assert all(metrics[f'z4_python_allocations{{process="{name}"}}'] > 10_000 for name in ("peer", "sql"))
     found = (re.fullmatch(r'z4_memory_bytes{process="(\w+)",use="(\w+)"}', series) for series in metrics)
     return {(match[1], match[2]): metrics[match[0]] for match in found if match}
 

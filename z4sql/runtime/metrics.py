@@ -227,6 +227,11 @@ class Metrics:
             ["process", "use"],
         )
         self._memory_uses: dict[str, set[str]] = {"peer": set(), "sql": set()}
+        self._allocations = Gauge(
+            "z4_python_allocations",
+            "live memory blocks of the Python interpreter, which grow with a leak but not with fragmentation",
+            ["process"],
+        )
         self._memory_budget = Gauge(
             "z4_memory_budget_bytes", "memory budget of this peer and its SQL process"
         )
@@ -391,7 +396,7 @@ class Metrics:
         """Record a report of SQL activity from `z4sql.mysql.statements.metering.Meter.take`."""
         self._sql_connections.set(counts["connections"])
         self._sql_idle.set(counts.get("idle", 0))
-        self.record_memory("sql", counts["memory"])
+        self.record_memory("sql", counts["memory"], counts["allocations"])
 
         for verb, outcome, count in counts.get("statements", ()):
             self._sql_statements.add(count, verb, outcome)
@@ -411,8 +416,10 @@ class Metrics:
         """Count an unexpected error of a background job. See `raftcore.host.jobs`."""
         self._job_failures.inc()
 
-    def record_memory(self, process: str, uses: Mapping[str, int]) -> None:
-        """Record the bytes that the process ``peer`` or ``sql`` uses for each purpose."""
+    def record_memory(self, process: str, uses: Mapping[str, int], allocations: int) -> None:
+        """Record the bytes that the process ``peer`` or ``sql`` uses for each purpose, and its blocks."""
+        self._allocations.labels(process).set(allocations)
+
         self._memory_uses[process].update(uses)
         # A use that is no longer reported is reset to 0.
         for use in self._memory_uses[process]:

@@ -83,7 +83,7 @@ def _is_hastened(kinds: list[str]) -> bool:
         if (previous, kind) == ("updated", "rescheduled"):
             return False  # A retry has stored a new message, with a new ETA.
         if (previous, kind) == ("canceled", "redriven"):
-            continue  # The task keeps its due time, which z4 0.8.0 set too early for a naive ETA.
+            continue  # The task keeps its stored due time, which may precede a naive ETA.
         if kind in ("redriven", "rescheduled", "run_now"):
             return True
     return False

@@ -206,8 +206,7 @@ async def create_tasks(endpoint: str, source: Iterator[NewTask]) -> None:
 
         async def create_batches() -> None:
             while batch := [task for _, task in zip(range(500), source, strict=False)]:
-                for result in await client.create_many(batch):
-                    assert isinstance(result, str), result
+                await client.create_many(batch)
 
         await asyncio.gather(*(create_batches() for _ in range(4)))
 

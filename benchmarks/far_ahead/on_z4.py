@@ -18,7 +18,7 @@ from benchmarks.far_ahead.ledger import KEY_PREFIX, MODULUS, Summary, Task
 from benchmarks.far_ahead.system import SearchFailed, Server
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.client import AsyncClient, Client, NewTask, Z4Error
+from z4sql.client import AsyncClient, Client, NewTask
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 
 _PREFETCH: Final = 1_000
@@ -101,7 +101,7 @@ class Z4:
         return (await self.client.cluster_info()).leader_id
 
     async def create(self, tasks: Sequence[Task]) -> None:
-        results = await self.client.create_many(
+        await self.client.create_many(
             NewTask(
                 task.namespace,
                 _to_datetime(task.due_ms),
@@ -111,7 +111,6 @@ class Z4:
             )
             for task in tasks
         )
-        _check_results(results)
 
     async def backfill(self, tasks: Sequence[Task]) -> None:
         prepared = [
@@ -126,7 +125,7 @@ class Z4:
             .task
             for task in tasks
         ]
-        _check_results(await asyncio.to_thread(self._blocking_client.create_many, prepared))
+        await asyncio.to_thread(self._blocking_client.create_many, prepared)
 
     async def move(self, task: Task) -> None:
         await self.client.reschedule(
@@ -214,12 +213,6 @@ class Z4:
 
 def _to_datetime(time_ms: int) -> datetime:
     return datetime.fromtimestamp(time_ms / 1_000, UTC)
-
-
-def _check_results(results: Sequence[object]) -> None:
-    for result in results:
-        if isinstance(result, Z4Error):
-            raise result
 
 
 def _connect(peer: PeerProcess) -> pymysql.Connection[Any]:

@@ -122,7 +122,7 @@ def test_problem_row_does_not_block_other_rows(address: str, cluster: TestCluste
     class Interrupted:
         """A stub client for which the cluster becomes unavailable after the first task of a batch."""
 
-        def create_many(self, tasks: Iterable[NewTask]) -> list[str | Z4Error]:
+        def create_many(self, tasks: Iterable[NewTask], **_: object) -> list[str | Z4Error]:
             first, *others = tasks
             return [*cluster.client.create_many([first]), *(Unavailable("no leader") for _ in others)]
 
@@ -185,7 +185,7 @@ def test_relay_records_permission_errors_in_the_rows(address: str, cluster: Test
         In a batch with mixed namespaces, `AsyncClient` would still create the permitted tasks.
         """
 
-        def create_many(self, tasks: Iterable[NewTask]) -> list[str | Z4Error]:
+        def create_many(self, tasks: Iterable[NewTask], **_: object) -> list[str | Z4Error]:
             raise AccessDenied("user 'relay' lacks the role 'produce' in namespace 'foreign'")
 
     with psycopg.connect(address, autocommit=True) as database:

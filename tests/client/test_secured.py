@@ -122,7 +122,7 @@ async def test_consumer_reconnects_with_the_new_token_from_its_file(
 def test_denied_task_does_not_fail_the_rest_of_its_batch(secured: Secured) -> None:  # noqa: F811
     with create_client(secured, "shop") as shop:
         names = ["shop.a", "mail", "shop.b", "shop.a"]
-        results = shop.create_many([NewTask(name) for name in names])
+        results = shop.create_many([NewTask(name) for name in names], return_exceptions=True)
         assert [type(one) for one in results] == [str, AccessDenied, str, str]
         with pytest.raises(AccessDenied, check=_lacks_role):
             shop.create_many([NewTask("mail")])

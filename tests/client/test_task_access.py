@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import pickle
 import subprocess
 import sys
 import threading
@@ -18,14 +19,17 @@ import pytest
 
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import (
+    AsyncClient,
     InvalidArgument,
     NewTask,
     NotFound,
     OutcomeUnknown,
+    PartialFailure,
     PreconditionFailed,
     TaskFailed,
     Unavailable,
     WaitTimeout,
+    Z4Error,
 )
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -309,3 +313,21 @@ def test_change_tasks_accepts_ids_of_several_namespaces(cluster: TestCluster, na
     assert client.change_tasks("*", "cancel", task_ids=references, dry_run=True) == 2
     assert client.change_tasks("*", "purge", task_ids=references, states=["canceled"]) == 4
     assert [len(list(client.list(namespace))) for namespace in names] == [1, 1]
+
+
+async def test_create_many_raises_with_every_result_if_a_task_fails(cluster: TestCluster) -> None:
+    tasks = [NewTask("partial"), NewTask("partial", priority=10), NewTask("partial")]
+
+    with pytest.raises(PartialFailure, match=r"1 of 3 .* index 1") as blocking:
+        cluster.client.create_many(tasks)
+    async with AsyncClient(cluster.address) as client:
+        with pytest.raises(PartialFailure) as asynchronous:
+            await client.create_many(tasks)
+    returned = cluster.client.create_many(tasks, return_exceptions=True)
+
+    assert not isinstance(blocking.value, Z4Error)
+    unpickled = pickle.loads(pickle.dumps(blocking.value))
+    for first, error, last in (unpickled.results, asynchronous.value.results, returned):
+        assert error.field == "priority"
+        for task_id in (first, last):
+            assert cluster.client.get("partial", task_id, linearizable=True).state == "scheduled"

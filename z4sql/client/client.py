@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -17,17 +17,20 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Literal,
+    Protocol,
     Self,
     TypeVar,
+    cast,
+    overload,
 )
 
 from z4sql.client.access import Access, Tls, TokenFile
 from z4sql.client.async_client import AsyncClient
 from z4sql.client.blocking import Blocking, LoopThread, Runner, blocking_call, blocking_iterator
-from z4sql.client.connections.batcher import Batcher, ThreadBatcher
+from z4sql.client.connections.batcher import Batcher, Created, ThreadBatcher
 from z4sql.client.connections.http_connection import AsyncHttpConnection, BlockingConnection
 from z4sql.client.errors import Closed
-from z4sql.client.model import KeyChange
+from z4sql.client.model import KeyChange, NewTask
 from z4sql.client.resources.keys import AsyncKeys, KeyLease, Mirror
 from z4sql.client.resources.namespaces import AsyncNamespaces
 from z4sql.client.resources.quotas import AsyncQuotas
@@ -127,6 +130,18 @@ class _InlineClient(AsyncClient):
             thread.stop(connection.close)
 
 
+class _CreateMany(Protocol):
+    """The signatures of `Client.create_many`, because `blocking_call` preserves only one overload."""
+
+    @overload
+    def __call__(
+        self, tasks: Iterable[NewTask], *, return_exceptions: Literal[False] = False
+    ) -> list[str]: ...
+
+    @overload
+    def __call__(self, tasks: Iterable[NewTask], *, return_exceptions: bool) -> Created: ...
+
+
 class Client(Blocking[AsyncClient]):
     """A blocking client with the same methods as `AsyncClient`. It is safe to share between threads.
 
@@ -203,7 +218,7 @@ class Client(Blocking[AsyncClient]):
         self._runner.wait(self._inner.close())
 
     create = blocking_call(AsyncClient.create)
-    create_many = blocking_call(AsyncClient.create_many)
+    create_many = cast("_CreateMany", blocking_call(AsyncClient.create_many))
     get = blocking_call(AsyncClient.get)
     wait = blocking_call(AsyncClient.wait)
     list = blocking_iterator(AsyncClient.list)

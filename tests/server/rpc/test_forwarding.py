@@ -159,7 +159,7 @@ def test_client_creates_batch_larger_than_one_message(peers: Peers, namespace: s
         async with AsyncClient(peers.follower.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
             tasks = [NewTask(namespace, payload=b"x" * LARGE)] * 20
             tasks[9] = NewTask(namespace, payload=b"x" * (LARGE + 1))
-            created = await client.create_many(tasks)
+            created = await client.create_many(tasks, return_exceptions=True)
             assert [isinstance(one, str) for one in created] == [at != 9 for at in range(20)]
             assert isinstance(created[9], InvalidArgument)
 

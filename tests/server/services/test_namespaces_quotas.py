@@ -54,7 +54,9 @@ def test_tenant_cannot_change_or_evade_the_quota_of_a_pattern(peer: PeerProcess)
         for name in ("a_one.*", "a_one.2"):
             a.namespaces.set(name, max_attempts=3)
             a.namespaces.delete(name)
-        results = a.create_many([NewTask("a_one.2"), NewTask("a_one.3"), NewTask("a_free")])
+        results = a.create_many(
+            [NewTask("a_one.2"), NewTask("a_one.3"), NewTask("a_free")], return_exceptions=True
+        )
         assert [type(result) for result in results] == [str, QuotaExceeded, str]
         with pytest.raises(QuotaExceeded):
             a.update("a_one.1", first, payload=bytes(100))

@@ -156,7 +156,7 @@ def task_of(request_id: str) -> NewTask:
 
 def create(client: Client, request_id: str) -> str:
     """Create the task that `task_of` builds for `request_id`, and return its task ID."""
-    (outcome,) = client.create_many([task_of(request_id)])
+    (outcome,) = client.create_many([task_of(request_id)], return_exceptions=True)
     if isinstance(outcome, Z4Error):
         raise outcome
     return outcome

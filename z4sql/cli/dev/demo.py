@@ -182,7 +182,7 @@ async def _load(endpoints: list[str], *, whole_year: bool) -> int:
                 # All callers take their batches from the same iterator.
                 count = 0
                 while batch := list(islice(tasks, _BATCH_SIZE)):
-                    results = await client.create_many(batch)
+                    results = await client.create_many(batch, return_exceptions=True)
                     for result in results:
                         if isinstance(result, Z4Error):
                             raise DemoFailed(f"a task was rejected: {result}")

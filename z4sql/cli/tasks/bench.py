@@ -199,7 +199,7 @@ async def _create(client: AsyncClient, namespace: str, options: argparse.Namespa
     async def send(count: int) -> None:
         sent_s = time.perf_counter()
         tasks = [NewTask(namespace, delay=options.delay, payload=payload) for _ in range(count)]
-        results = await client.create_many(tasks)
+        results = await client.create_many(tasks, return_exceptions=True)
         latencies_ms.append((time.perf_counter() - sent_s) * 1000)
 
         for result in results:

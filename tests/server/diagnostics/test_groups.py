@@ -125,6 +125,20 @@ def test_redrive_restarts_the_period(group: Group) -> None:
     assert group.count_blocked() == [1]
 
 
+def test_snooze_ends_the_period(group: Group) -> None:
+    group.add()
+    for _ in range(30):
+        group.pass_minutes(1)
+        group.settle(group.lease(), SettleKind.SNOOZE)
+        assert group.count_blocked() == []
+
+    group.pass_minutes(1)
+    group.settle(group.lease(), SettleKind.NACK)
+    assert group.count_blocked() == []
+    group.pass_minutes(5)
+    assert group.count_blocked() == [1]
+
+
 def test_group_with_a_scope_counts_only_readable_namespaces(tmp_path: Path) -> None:
     group = Group(tmp_path, scope="a.*")
     for namespace in ("a.second", "a.second", "a.hidden"):

@@ -22,6 +22,7 @@ from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks, open_machine
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import is_serving_sql
+from z4sql.client import NewTask as NewClientTask
 from z4sql.server.diagnostics.namespaces import FirstDueCache
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.services.live_tables import LiveRows, LiveTables
@@ -212,6 +213,30 @@ def test_error_dates_from_its_first_failure_and_not_from_a_due_time_or_a_retry()
 
         since = datetime.fromisoformat(wait_for(fetch_latest_error, "the error")["since"])
         assert abs(since - failure.first_at) < timedelta(seconds=1)
+
+
+def test_failures_without_an_error_text_cause_alerts() -> None:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
+        client = cluster.client
+        long_ago = cluster.clock.now() - timedelta(days=2)
+        for namespace, deliver_at in (("recent", None), ("old", long_ago)):
+            client.namespaces.set(namespace, min_backoff=timedelta(hours=1))
+            client.create_many([NewClientTask(namespace, deliver_at=deliver_at)] * 20)
+            with client.consume(namespace, limit=20) as deliveries:
+                for number, delivery in enumerate(deliveries):
+                    fail = delivery.dead if number % 2 else delivery.nack
+                    fail("")
+
+        client.namespaces.set("orders", min_backoff=timedelta(hours=1))
+        client.create_many([NewClientTask("orders", group="order 7")] * 2)
+        with client.consume("orders", limit=1) as deliveries:
+            next(iter(deliveries)).nack()
+
+        cluster.clock.advance(timedelta(minutes=15))
+        wait_for(lambda: is_serving_sql(cluster.sql_port), "the SQL port")
+        sql = "SELECT kind, tasks FROM alerts WHERE kind IN ('failing', 'dead') OR message LIKE '%stuck%'"
+        expected = [("dead", 20), ("failing", 21), ("late", 1)]
+        wait_for(lambda: sorted(query(cluster.sql_port, sql)) == expected, "the alerts")
 
 
 def test_stuck_group_and_rate_limited_key_are_reported() -> None:

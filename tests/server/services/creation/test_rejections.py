@@ -12,7 +12,7 @@ from z4sql.access.users import UserStore, new_token, token_hash
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.rpc.auth import FORWARDED, Guard
-from z4sql.server.rpc.errors import buffer_full, invalid, unique_key_held
+from z4sql.server.rpc.errors import AccessDenied, buffer_full, invalid, unique_key_held
 from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.services.creation.rejections import MAX_ROWS_PER_USER
 
@@ -79,3 +79,35 @@ def test_forwarded_temporary_duplicate_and_unrelated_errors_are_ignored() -> Non
     for error in (buffer_full(), unique_key_held("1")):
         log.record_task("mail", error, call_as("ada"))
     assert not log.list_recent()
+
+
+def test_one_mistake_at_many_positions_of_a_batch_is_one_row() -> None:
+    log = build_rejection_log()
+    for position in range(120):
+        error = invalid(f"tasks[{position}].metadata", "must be a string")
+        log.record_request(Rpc.CREATE_TASKS, error, call_as("ada"), b"")
+    log.record_request(Rpc.CREATE_TASKS, invalid("tasks[0].payload", "is not Base64"), call_as("ada"), b"")
+
+    assert [(row.message, row.tasks) for row in log.list_recent()] == [
+        ("tasks[119].metadata: must be a string", 120),
+        ("tasks[0].payload: is not Base64", 1),
+    ]
+
+
+def test_unreadable_requests_do_not_hide_the_rejections_of_a_namespace() -> None:
+    log = build_rejection_log()
+    for number in range(3 * MAX_ROWS_PER_USER):
+        log.record_request(Rpc.CREATE_TASKS, invalid(f"user_{number}", "is unknown"), call_as("ada"), b"")
+    log.record_task("crm.mail", ERROR, call_as("ada"))
+
+    rows = log.list_recent()
+    assert rows[-1].namespace == "crm.mail"
+    assert len(rows) == MAX_ROWS_PER_USER + 2
+
+
+def test_forbidden_namespace_counts_only_its_own_tasks(guard: Guard) -> None:
+    log = build_rejection_log(guard)
+    tasks = [{"namespace": "ada.mail"}] * 498 + [{"namespace": "bob.invoices"}] * 2
+    request = pb.CreateTasksRequest(tasks=tasks).SerializeToString()
+    log.record_request(Rpc.CREATE_TASKS, AccessDenied("forbidden", "bob.invoices"), call_as("ada"), request)
+    assert [(row.namespace, row.tasks) for row in log.list_recent()] == [("bob.invoices", 2)]

@@ -81,6 +81,11 @@ def test_planted_mistake_is_reported(text: str, error: str, tmp_path: Path) -> N
     assert error in problem
 
 
+def test_sql_warning_is_reported(tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match="Unknown value"):
+        follow_text(fence("sql", "SELECT message FROM alerts WHERE kind = 'unknown';"), tmp_path)
+
+
 @pytest.mark.parametrize(
     ("shown", "right", "wrong"),
     [

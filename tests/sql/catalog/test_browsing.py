@@ -64,6 +64,20 @@ class Server:
     async def rows(self, sql: str, user: str = "root") -> Any:
         return (await self.run(sql, user))[1]
 
+    async def list_warnings(self, sql: str) -> list[Any]:
+        """Run a statement, and return its warnings other than notes."""
+
+        def fetch() -> list[Any]:
+            with mysql.connector.connect(
+                port=self.port, user="root", database="z4", use_pure=True
+            ) as connection:
+                cursor = connection.cursor(buffered=True)
+                cursor.execute(sql)
+                cursor.execute("SHOW WARNINGS")
+                return [row for row in cursor.fetchall() if row[0] != "Note"]
+
+        return await asyncio.to_thread(fetch)
+
 
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[Server]:
@@ -231,7 +245,7 @@ async def test_help_lists_topics_whose_examples_run(server: Server) -> None:
         (topic,) = await server.rows(f"HELP {name.upper()}")
         assert topic in await server.rows("SELECT name, description, example FROM mysql.help_topic")
         for statement in topic[2].split(";")[:-1]:
-            await server.rows(statement)
+            assert await server.list_warnings(statement) == [], statement
 
 
 async def test_help_describes_every_table_and_column(server: Server) -> None:

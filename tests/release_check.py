@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import fcntl
+import os
 import shlex
 import subprocess
 import sys
@@ -60,6 +61,8 @@ _ENGINE = Need("a container engine", '"${CONTAINER_ENGINE:-docker}" info')
 
 _SEED = 40_000
 """The first seed of the search before the freeze. The checks repeat the start of that search."""
+_RESUME = 'ARGS="-p tests.journal --journal=$TEST_JOURNAL"'
+"""The argument with which an interrupted step omits the tests that it has finished."""
 
 STEPS = (
     Step("version", "make check-version"),
@@ -72,7 +75,8 @@ STEPS = (
     Step("image", "make image", (_ENGINE, _INDEX)),
     Step("seeds", f"make test-long SEED={_SEED} DURATION=15m"),
     Step("ci", ".ci/run"),
-    Step("scenarios", "make test-scenarios"),
+    Step("scenarios", f"make test-scenarios {_RESUME}"),
+    Step("long", f"make test-long-cases SEED={_SEED} {_RESUME}"),
 )
 """The checks, with the cheapest first."""
 
@@ -109,6 +113,7 @@ def run_step(step: Step, directory: Path, lock: IO[str]) -> str:
         # The step inherits the lock, so that no other run starts beside it if only this process is killed.
         status = subprocess.call(
             ["sh", "-c", step.command],
+            env=os.environ | {"TEST_JOURNAL": str(directory / f"{step.name}.tests")},
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import warnings
 from base64 import b64encode
 from itertools import product
@@ -317,3 +318,50 @@ def test_arbitrary_json_never_causes_internal_error(value: object, kind: type[Me
         read(json.dumps(value), kind)
     except CallError as rejected:
         assert rejected.reason in ("INVALID_FIELD", "MALFORMED")
+
+
+def fill_some_fields(message: Message, generator: random.Random, depth: int = 0) -> None:
+    for field in message.DESCRIPTOR.fields:
+        if generator.random() < 0.5 or depth == 3:
+            continue
+
+        part = getattr(message, field.name)
+        if field.message_type is None:
+            values = {field.TYPE_STRING: ["", "é"], field.TYPE_BYTES: [b"", b"text", b"\xff"]}
+            value = generator.choice(values.get(field.type, [0, 1]))
+            if field.is_repeated:
+                part.append(value)
+            else:
+                setattr(message, field.name, value)
+        elif field.message_type.GetOptions().map_entry:
+            _ = part["key"]  # Reading a key inserts its default value.
+        elif field.is_repeated:
+            fill_some_fields(part.add(), generator, depth + 1)
+        else:
+            part.SetInParent()
+            fill_some_fields(part, generator, depth + 1)
+
+
+def add_text_forms(message: Message, encoded: dict) -> None:
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        part = encoded.get(field.json_name)
+        if part is not None and isinstance(value, bytes) and value.isascii():
+            encoded[f"{field.json_name}Text"] = value.decode()
+        elif isinstance(value, Message) and isinstance(part, dict):
+            add_text_forms(value, part)
+        elif field.message_type is not None and isinstance(part, list):
+            for item, encoded_item in zip(value, part, strict=True):
+                if isinstance(encoded_item, dict):
+                    add_text_forms(item, encoded_item)
+
+
+def test_every_message_is_written_as_by_the_library_with_its_defaults() -> None:
+    generator = random.Random(1)
+    for name in [*pb.DESCRIPTOR.message_types_by_name] * 5:
+        message = getattr(pb, name)()
+        fill_some_fields(message, generator)
+        expected = json_format.MessageToDict(message, always_print_fields_with_no_presence=True)
+        add_text_forms(message, expected)
+
+        assert json.loads(write_message(message)) == expected, name

@@ -231,7 +231,7 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
 
 
 def test_total_polling_rate_is_bounded_for_many_waiters() -> None:
-    assert poll_interval_s(0.0, 1) == 0.01
+    assert poll_interval_s(0.0, 1) == 0.002
     assert poll_interval_s(2.0, 1) == pytest.approx(0.2)
     assert poll_interval_s(50.0, 1) == 1.0
     for waiting in (1_000, 10_000):

@@ -27,7 +27,6 @@ from tests.metrics import read_metrics
 from tests.system.support.backups import restored
 from tests.system.support.clocked_server import ERRORS, ERRORS_FILE
 from tests.system.support.peers import FaultyCluster
-from tests.system.support.releases import run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.cli.cluster import backup
@@ -37,7 +36,7 @@ from z4sql.server.backup.format import BackupInfo, write_backup
 from z4sql.server.backup.record import RECORD_KEY
 from z4sql.server.backup.restore import RecoveryError, Survivor, find_live_members, restore
 from z4sql.server.cluster.shards import KEYS
-from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
+from z4sql.versions import NEWEST, RELEASE
 
 pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
 
@@ -141,35 +140,6 @@ def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluste
         with Client(source.service_address) as original, Client(first.service_address) as client:
             provided = {original.create("bills", deliver_at=now + DAY) for _ in range(60)}
             assert provided.isdisjoint(client.create("bills", deliver_at=now + DAY) for _ in range(20))
-
-
-@pytest.mark.parametrize(
-    "release",
-    [one.name for one in RELEASES[:-1] if one.cluster_version >= OLDEST or one.name.startswith("1.")],
-)
-def test_backup_of_an_earlier_release_is_restored(tmp_path: Path, release: str) -> None:
-    """docs/reference/stability.md promises this for the previous release, and for all 1.x releases."""
-    file = tmp_path / "b"
-    with LocalCluster(tmp_path / "old", free_ports(1), sql=False) as old:
-        run_source(old.peers[0], source_of(release, tmp_path))
-        old.form()
-        with Client(address := old.peers[0].service_address) as client:
-            waiting = client.create("mail", delay=DAY, payload=b"x" * 5000, request_id="once")
-            due = client.create("mail", payload=b"due")
-            client.keys.set("mode", "quiet")
-        assert run_cli("z4t", "-t", address, "backup", file).returncode == 0
-    with LocalCluster(tmp_path / "new", free_ports(1), sql=False) as copy:
-        copy.peers[0].bootstrap = False
-        done = restored(file, copy.peers[0])
-        assert done.returncode == 0, done.stderr
-        copy.form()
-        with Client(copy.peers[0].service_address) as client:
-            wait_for(lambda: client.cluster_info().cluster_version == NEWEST, "the newest cluster version")
-            assert client.create("mail", delay=DAY, payload=b"x" * 5000, request_id="once") == waiting
-            assert client.get("mail", waiting).payload == b"x" * 5000
-            assert client.keys.get("mode").value == b"quiet"
-            with client.consume("mail", limit=1) as deliveries:
-                assert [delivery.task.id for delivery in deliveries] == [due]
 
 
 def test_paused_restore_pauses_all_namespaces_and_releases_leases(

@@ -48,7 +48,7 @@ from z4sql.model import BatchResult
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.tasks.formats.keys import SEQUENCE_BITS
-from z4sql.versions import NEWEST, OLDEST, RELEASE
+from z4sql.versions import NEWEST, PREVIOUS, RELEASE
 
 pytestmark = [pytest.mark.real_reconnect_timeout, pytest.mark.real_timers]
 
@@ -56,6 +56,10 @@ SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
 LARGE_RESULT = bytes(range(256)) * 256
 NAMESPACES = ("hung", "failing", "lost", "imports", "batches", "brief", "limited", "skipping")
 """The namespaces whose state one release creates for the other."""
+HANDOVERS = {"upgrade": (LAST, RELEASE)}
+"""The release that creates a whole cluster, and the one that can take it over."""
+if PREVIOUS == NEWEST:
+    HANDOVERS["rollback"] = (RELEASE, LAST)
 
 
 def addresses_of(cluster: FaultyCluster) -> list[str]:
@@ -202,7 +206,7 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
     """The previous release grants the leases, and compacts their log entries before the upgrade starts.
 
     Its typed producer and worker run throughout, and those of this release join them after the first peer.
-    Finally, one peer is rolled back if the releases share their cluster version.
+    One peer is rolled back before the last one is upgraded, and afterward if the cluster version stays.
     """
     source = source_of(LAST, tmp_path)
     starts = [tmp_path / "python", tmp_path / "old"]
@@ -236,9 +240,13 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
                 restart_with(cluster, peer.name, ROOT)
                 typed.start(RELEASE, role)
                 load.wait_for_progress()
-                assert versions_of(cluster) <= {0, OLDEST}
+                assert versions_of(cluster) <= {0, PREVIOUS}
             check_options(cluster)
             typed.wait_for_handovers()
+
+            for rolled_source in (source, ROOT):
+                restart_with(cluster, peer.name, rolled_source)
+                load.wait_for_progress()
 
             lease(cluster, "hung")
             restart_with(cluster, leader.name, ROOT)
@@ -258,7 +266,7 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             assert read_sleepers(cluster, typed) == sleepers
             typed.finish()
 
-            if OLDEST == NEWEST:
+            if PREVIOUS == NEWEST:
                 restart_with(cluster, cluster.leader().name, source)
                 load.wait_for_progress()
         assert [path.read_text() for path in starts] == ["started\n"] * 2
@@ -411,7 +419,7 @@ def check_diagnosis_tables(peer: FaultyPeer) -> None:
 
 @pytest.mark.scenario
 @pytest.mark.failover
-@pytest.mark.parametrize("releases", [(LAST, RELEASE), (RELEASE, LAST)], ids=["upgrade", "rollback"])
+@pytest.mark.parametrize("releases", HANDOVERS.values(), ids=list(HANDOVERS))
 def test_stored_features_survive_another_release_a_failover_and_a_restore(
     tmp_path: Path, releases: tuple[str, str]
 ) -> None:

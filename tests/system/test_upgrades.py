@@ -30,7 +30,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.client import Client, Worker
-from z4sql.versions import NEWEST, OLDEST, RELEASE
+from z4sql.versions import NEWEST, PREVIOUS, RELEASE
 
 pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_timers]
 
@@ -65,7 +65,7 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(tmp_path: 
             for peer in (second, first):
                 client.create("n", payload=b"before")
                 restart_with(cluster, peer.name, ROOT)
-                assert peer is first or versions_of(cluster) == {OLDEST}
+                assert peer is first or versions_of(cluster) == {PREVIOUS}
                 client.create("n", payload=b"after", request_id=peer.name)
                 # Each release leads once while the other one forwards to it.
                 for leader in (second, first) if peer is second else ():
@@ -88,7 +88,8 @@ def test_upgrade_and_rollback_under_load_lose_no_tasks_and_keep_replicas_equal(
 ) -> None:
     """Each release has its default election timeout, and is killed as the leader in both directions.
 
-    Some peers are killed instead of stopped, so that the other release must replay their log.
+    Some peers are killed instead of stopped, so that the other release must replay their log. The rollback
+    precedes the upgrade of the last peer, which may raise the cluster version.
     """
     sources = {release: source_of(release, tmp_path) for release in (LAST, RELEASE)}
     seed = chosen_seed()
@@ -97,6 +98,7 @@ def test_upgrade_and_rollback_under_load_lose_no_tasks_and_keep_replicas_equal(
     with FaultyCluster(tmp_path, sql=True) as cluster:
         first, second, third = cluster.members
         releases = dict.fromkeys(cluster.members, LAST)
+        has_ended = threading.Event()
 
         def replace(peer: FaultyPeer, release: str, _cluster: FaultyCluster) -> None:
             releases[peer] = release
@@ -117,20 +119,30 @@ def test_upgrade_and_rollback_under_load_lose_no_tasks_and_keep_replicas_equal(
                 assert check(first.service_address, HANG_TIMEOUT_S) == EQUAL
                 timeout = f"{HANG_TIMEOUT_S}s"
                 run_command(sources[LAST], "z4t", "-t", third.service_address, "--timeout", timeout, "check")
-            if set(releases.values()) == {LAST}:
+            if set(releases.values()) != {RELEASE}:
+                assert versions_of(cluster) == {PREVIOUS}
+            if has_ended.is_set():
                 reminders.finish()
 
+        def kill_after_the_upgrade(peer: FaultyPeer, release: str, _cluster: FaultyCluster) -> None:
+            wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
+            kill_as_leader(peer, release, cluster)
+            has_ended.set()
+
         faults = []
-        for release in (RELEASE, LAST):
-            for step, peer in (
-                (replace, second),
-                (kill_as_leader, first),
-                (kill_as_leader, second),
-                (replace, third),
-            ):
-                name = f"{len(faults) + 1}: {step.__name__} {peer.name}, which then runs {release}"
-                faults.append(name)
-                monkeypatch.setitem(FAULTS, name, partial(step, peer, release))
+        for step, peer, release in (
+            (replace, second, RELEASE),
+            (kill_as_leader, first, RELEASE),
+            (kill_as_leader, second, LAST),
+            (replace, first, LAST),
+            (kill_as_leader, third, RELEASE),
+            (replace, first, RELEASE),
+            (replace, second, RELEASE),
+            (kill_after_the_upgrade, second, RELEASE),
+        ):
+            name = f"{len(faults) + 1}: {step.__name__} {peer.name}, which then runs {release}"
+            faults.append(name)
+            monkeypatch.setitem(FAULTS, name, partial(step, peer, release))
 
         for peer in cluster.members:
             run_source(peer, sources[LAST])
@@ -157,9 +169,14 @@ def test_invariants_hold_when_a_cluster_of_two_releases_has_every_fault(tmp_path
     with FaultyCluster(tmp_path, sql=True) as cluster:
         leader = cluster.members[0]
         releases = {peer: leading if peer is leader else following for peer in cluster.members}
-        for peer, release in releases.items():
-            run_source(peer, source_of(release, tmp_path))
+
+        # A cluster that this release has founded would reject the previous one.
+        for peer in cluster.members:
+            run_source(peer, source_of(LAST, tmp_path))
         cluster.form()
+        for peer, release in releases.items():
+            if release == RELEASE:
+                restart_with(cluster, peer.name, ROOT)
         lead_with(cluster, leader)
 
         def check_peers_and_move_leader() -> None:

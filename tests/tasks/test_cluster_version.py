@@ -10,13 +10,13 @@ from raftcore.core.errors import UnsupportedFormat
 from raftcore.core.types import EntryKind
 from raftcore.storage.kv import Batch
 from raftcore.transport import frames
+from tests.git_history import COMMITS
 from tests.tasks.task_log import TaskLog, opened
-from z4sql import versions
 from z4sql.tasks.errors import UnsupportedCommand
 from z4sql.tasks.formats.keys import FORMAT_KEY
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.versions import NEWEST, OLDEST, RELEASES, Release, describe_required_release
+from z4sql.versions import NEWEST, OLDEST, RELEASES
 
 NEXT = NEWEST + 1
 
@@ -68,7 +68,7 @@ def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path
     assert TaskReader(machine.store).state_hash() == before
     for version, wrote in (
         (b"%d" % NEXT, "a release newer than"),
-        (b"%d" % (OLDEST - 1), "upgrade to z4"),
+        (b"%d" % (OLDEST - 1), "upgrade to z4 0.8.0 first"),
         (b"1", "a release older than 0.8.0"),
         (b"", "a release older than 0.8.0"),
     ):
@@ -80,17 +80,10 @@ def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path
             machine.open()
 
 
-@pytest.mark.parametrize(("version", "successor"), [(8, "0.8.0"), (9, "0.10.0"), (10, "0.12.0")])
-def test_older_data_names_the_release_that_upgrades_it(
-    monkeypatch: pytest.MonkeyPatch, version: int, successor: str
-) -> None:
-    """Each cluster version is shared by two releases, of which the second cannot read the version before."""
-    releases = [Release(f"0.{minor}.0", 5 + minor // 2, 1) for minor in range(8, 14)]
-    for name, value in (("RELEASES", releases), ("OLDEST", 11), ("NEWEST", 11)):
-        monkeypatch.setattr(versions, name, value)
-    assert f"upgrade to z4 {successor} first" in describe_required_release(version)
-    assert "run each peer with z4 0.12.0 " in describe_required_release(version)
-    assert f"Restore it with z4 {successor}," in describe_required_release(version, is_backup=True)
+def test_every_release_opens_the_data_of_the_first_one() -> None:
+    """docs/reference/stability.md promises this, so neither the list nor its first version may shrink."""
+    assert (RELEASES[0].name, RELEASES[0].cluster_version, OLDEST) == ("0.8.0", 9, 9)
+    assert [release.name for release in RELEASES[:-1]] == list(COMMITS)
 
 
 def test_consecutive_releases_use_the_same_peer_protocol() -> None:

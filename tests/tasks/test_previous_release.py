@@ -28,7 +28,7 @@ from tests.tasks.task_log import opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats import runs
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.versions import OLDEST
+from z4sql.versions import PREVIOUS
 
 pytestmark = pytest.mark.system
 
@@ -119,7 +119,7 @@ def test_every_command_has_the_same_results_and_state_as_in_the_previous_release
     """The witness applies one entry at a time. The other machines apply groups, and one of them restarts."""
     monkeypatch.setattr(runs, "RUN_SLOTS", _RUN_SLOTS)
     witness, machine = opened(tmp_path / "witness", offset_us=0), opened(tmp_path / "state", offset_us=0)
-    log, sizes = RandomLog(seed, witness, OLDEST), random.Random(seed)
+    log, sizes = RandomLog(seed, witness, PREVIOUS), random.Random(seed)
     used: set[str] = set()
     for number in range(_GROUPS):
         log.maintains_index = number >= _GROUPS // 10

@@ -35,9 +35,7 @@ SEED = 20
 PARTS = 12
 _ENTRIES_PER_PART = 60
 _WIDTH = 100
-FIRST_RELEASES = {
-    one.cluster_version: one.name for one in reversed(RELEASES) if one.cluster_version >= OLDEST
-}
+FIRST_RELEASES = {one.cluster_version: one.name for one in reversed(RELEASES)}
 """The release that introduced each supported cluster version."""
 
 

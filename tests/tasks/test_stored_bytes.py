@@ -1,7 +1,7 @@
 """Tests that the encoding of commands and stored state is stable, so that data survives an upgrade.
 
-The file has the bytes that release 0.8.0 wrote at cluster version 9. When that version is no longer
-supported, record the next one with ``python -m tests.tasks.test_stored_bytes``.
+The file has the bytes that release 0.8.0 wrote at cluster version 9, which every later release opens, so it
+never changes. ``python -m tests.tasks.test_stored_bytes`` has recorded it.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
 # Three peers without credentials, for evaluation only. gRPC, HTTP and the console are on ports 6355, 6455 and 6555,
-# and MySQL is on ports 3306, 3307 and 3308.
+# and MySQL is on ports 3306, 3307 and 3308. Use Docker Engine 28.0 or later, because earlier versions let other
+# machines on the local network reach ports that are published on 127.0.0.1.
 x-peer: &peer
   image: z4
   pull_policy: never

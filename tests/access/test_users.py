@@ -201,6 +201,21 @@ def test_empty_password_is_rejected_and_repr_hides_hashes() -> None:
     assert "sha2" not in repr(password_hashes("x"))
 
 
+def test_only_a_new_access_file_gets_a_peer_token(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def add(name: str, user: str) -> tuple[tuple[str, ...], str]:
+        assert z4.main(["user", "add", user, "--role", "read", "--file", str(tmp_path / name)]) == 0
+        return UserStore(tmp_path / name).peer_tokens, "".join(capsys.readouterr())
+
+    (token,), output = add("new.toml", "ada")
+    assert "Copy this file to every peer" in output and token not in output
+    assert (tmp_path / "new.toml").stat().st_mode & 0o777 == 0o600
+    assert add("new.toml", "bob") == ((token,), "")
+    assert add("other.toml", "ada")[0] != (token,)
+
+    (tmp_path / "old.toml").write_text('[users.ada]\nroles = ["read"]\n')
+    assert add("old.toml", "bob") == ((), "")
+
+
 def test_token_file_is_private_and_exists_only_if_its_token_was_added(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

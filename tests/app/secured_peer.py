@@ -18,7 +18,8 @@ TOKENS = {name: new_token() for name in ROLES}
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     users = (directory := tmp_path_factory.mktemp("attacks")) / "access.toml"
     users.write_text(
-        "".join(
+        'peer_token = "between peers"\n'
+        + "".join(
             f'[users.{name}]\nroles = {json.dumps(roles)}\ntokens = ["{token_hash(TOKENS[name]).hex()}"]\n'
             for name, roles in ROLES.items()
         )

@@ -9,17 +9,21 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 
 import grpc
 import pytest
 from structlog.testing import capture_logs
 
+from tests.system.support.acknowledged import NAMESPACE, Ledger, Writer
+from tests.system.support.releases import LAST, ROOT, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import AccessFileError, new_token, token_hash
 from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.backup.restore import RecoveryError, Survivor, find_live_members
 from z4sql.server.config import load
@@ -198,32 +202,103 @@ def test_separate_client_ca_is_trusted_only_on_the_service_port(tmp_path: Path) 
         assert cluster.hello(peer, "app") is grpc.StatusCode.UNAVAILABLE
 
 
+@pytest.mark.failover
+def test_first_token_is_added_under_load_before_the_upgrade(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Follow the upgrade step for a cluster that has users and TLS, but no token. Print the pause."""
+    last = source_of(LAST, tmp_path)
+    with SecuredCluster(tmp_path, 3) as cluster:
+        for peer in cluster.peers:
+            write_access(cluster.keys / f"{peer.name}.toml")
+            peer.environment["Z4_TLS_CLIENT_AUTH"] = "none"
+            run_source(peer, last)
+        cluster.start_joining()
+        cluster.wait_ready()
+        assert {cluster.hello(peer) for peer in cluster.peers} == {grpc.StatusCode.OK}
+
+        (tmp_path / "token").write_text(ADMIN)
+        monkeypatch.setenv("Z4_TOKEN_FILE", str(tmp_path / "token"))
+        monkeypatch.setenv("Z4_TLS_CA_FILE", str(cluster.keys / "ca.crt"))
+        ledger = Ledger()
+        with Writer(ledger, cluster.peers) as writer:
+            writer.wait_acknowledged(100)
+
+            # A peer that is upgraded too early names the step, and can return to the previous release.
+            early = cluster.peers[2]
+            early.stop()
+            run_source(early, ROOT)
+            early.start()
+            wait_for(lambda: not early.is_running(), "the refusal")
+            assert early.stop() == 1
+            assert "all peers at once" in early.log.read_text().splitlines()[-1]
+            run_source(early, last)
+            early.start()
+            cluster.wait_ready()
+            writer.wait_acknowledged(100)
+
+            first = len(ledger.acknowledged_at) - 1
+            for peer in cluster.peers:
+                write_access(cluster.keys / f"{peer.name}.toml", "first")
+            for peer in cluster.peers:
+                until(lambda peer=peer: cluster.hello(peer) is grpc.StatusCode.UNAUTHENTICATED, "the reload")
+            writer.wait_acknowledged(300)
+            pause_s = max(later - earlier for earlier, later in pairwise(ledger.acknowledged_at[first:]))
+            print(f"the longest pause between writes was {pause_s:.3f} s")
+
+            for peer in cluster.peers:
+                peer.stop()
+                run_source(peer, ROOT)
+                peer.start()
+                cluster.wait_ready()
+                writer.wait_acknowledged(50)
+
+        for peer in cluster.peers:
+            assert cluster.hello(peer) is grpc.StatusCode.UNAUTHENTICATED
+            with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+                stored = [(task.request_id, task.id) for task in client.list(NAMESPACE, linearizable=True)]
+            assert len(dict(stored)) == len(stored)
+            assert set(ledger.acknowledged.items()) <= set(stored)
+
+
+TLS = {"tls_cert_file": "peer1.crt", "tls_key_file": "peer1.key", "tls_ca_file": "ca.crt"}
+ACCESS = {"access_file": "access.toml"}
+SECURED = TLS | ACCESS
+REQUIRED = {"tls_client_auth": "required"}
+INSECURE = {"insecure": "true"}
+
+
 @pytest.mark.parametrize(
-    ("tokens", "clients", "client_ca", "outcome"),
+    ("tokens", "settings", "outcome"),
     [
-        ((), "required", None, "refused"),
-        ((), "optional", "ca.crt", "refused"),
-        ((), "none", None, "warned"),
-        ((), "required", "client-ca.crt", "accepted"),
-        (("secret",), "required", None, "accepted"),
+        ((), {}, "accepted"),
+        ((), TLS, "warned"),
+        ((), ACCESS, "refused"),
+        ((), ACCESS | INSECURE, "warned"),
+        ((), SECURED, "refused"),
+        ((), SECURED | INSECURE, "warned"),
+        ((), SECURED | REQUIRED, "refused"),
+        ((), SECURED | REQUIRED | INSECURE, "refused"),
+        ((), SECURED | {"tls_client_auth": "optional", "tls_client_ca_file": "ca.crt"}, "refused"),
+        ((), SECURED | REQUIRED | {"tls_client_ca_file": "client-ca.crt"}, "accepted"),
+        (("secret",), ACCESS, "accepted"),
+        (("secret",), SECURED | REQUIRED, "accepted"),
     ],
 )
 def test_settings_with_which_a_client_passes_as_a_peer_are_reported(
-    tmp_path: Path, tokens: tuple[str, ...], clients: str, client_ca: str | None, outcome: str
+    tmp_path: Path, tokens: tuple[str, ...], settings: dict[str, str], outcome: str
 ) -> None:
     create_certificates(tmp_path, ["peer1"], ["localhost"])
     create_certificates(tmp_path, ["app"], ["app"], for_clients=True)
     write_access(tmp_path / "access.toml", *tokens)
-    files = {"access": "access.toml", "tls_cert": "peer1.crt", "tls_key": "peer1.key", "tls_ca": "ca.crt"}
-    flags = {
-        f"{key}_file": name and tmp_path / name
-        for key, name in (files | {"tls_client_ca": client_ca}).items()
-    }
-    security = Security(load({"peer_id": "peer1", "tls_client_auth": clients, **flags}, {}))
+    files = {key: tmp_path / name for key, name in settings.items() if key.endswith("_file")}
+    security = Security(load({"peer_id": "peer1"} | settings | files, {}))
+
     with capture_logs() as events:
         try:
             security.check_peer_authentication()
             found = "warned" if events else "accepted"
-        except AccessFileError:
+        except AccessFileError as refusal:
+            assert "INSECURE" not in str(refusal)
             found = "refused"
     assert found == outcome

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
+from typing import Final
 
 import structlog
 
@@ -14,6 +15,12 @@ from z4sql.access.users import AccessFileError, UserStore
 from z4sql.server.config import PREFIX, Settings
 from z4sql.server.rpc.auth import Guard
 from z4sql.server.rpc.forwarding import Dialer
+
+_REMEDY: Final = (
+    "Make `peer_token = 'SECRET'` the first line of the access file, with a secret from `openssl rand -hex "
+    "32`. In a cluster, write the same line into the access files of all peers at once, before you restart "
+    "or upgrade any of them. Running peers reload the file"
+)
 
 _log = structlog.get_logger()
 
@@ -53,11 +60,12 @@ class Security:
         return self._peer_tokens or ("",)
 
     def check_peer_authentication(self) -> None:
-        """Log a warning if the settings would allow a client to impersonate a peer.
+        """Check whether the settings would allow a client to impersonate a peer.
+
+        Without an access file, or with ``Z4_INSECURE``, that is only logged as a warning.
 
         Raises:
-            AccessFileError: If the settings require client certificates that would also be accepted as peer
-                certificates. Users could then bypass their permissions.
+            AccessFileError: If a client could bypass the access file by connecting to the peer port.
             OSError: A CA file cannot be read.
         """
         settings = self._settings
@@ -67,16 +75,17 @@ class Security:
         if tls is None and self._users is None:
             return  # Every client has full access anyway.
 
-        remedy = "Add the same peer_token to the access file of every peer"
         if tls is None:
             risk = "every caller of the peer port is accepted as a peer"
         elif tls.has_separate_client_ca():
             risk = ""
         else:
             risk = f"every certificate issued by {PREFIX}TLS_CA_FILE is accepted as a peer certificate"
-            remedy += f", or issue client certificates from a separate CA ({PREFIX}TLS_CLIENT_CA_FILE)"
-            if self._users is not None and settings.tls_client_auth != "none":
-                raise AccessFileError(f"{settings.access_file}: peer_token is missing, so {risk}. {remedy}")
+
+        # If clients need certificates, each of them holds one that would open the peer port.
+        is_tolerated = settings.insecure and settings.tls_client_auth == "none"
+        if risk and self._users is not None and not is_tolerated:
+            raise AccessFileError(f"{settings.access_file}: peer_token is missing, so {risk}. {_REMEDY}")
 
         if self._users is not None and len(settings.join) > 1:
             _log.warning(
@@ -85,7 +94,7 @@ class Security:
                 remedy="peers cannot forward calls without it: add the same line to every access file",
             )
         if risk:
-            _log.warning("peer_port_unprotected", risk=risk, remedy=remedy)
+            _log.warning("peer_port_unprotected", risk=risk, remedy=_REMEDY)
 
     def _service_files(self) -> TlsFiles | None:
         """Return the certificate, key and CA files for the service port, or None if TLS is disabled.

@@ -12,7 +12,8 @@ image:
 
 # Name of a Secret that contains access.toml, tls.crt, tls.key, ca.crt, and admin-token (an administrator's token,
 # used for backups).
-# access.toml must contain a peer_token. With a secret, MySQL clients must use TLS unless they connect from loopback.
+# access.toml must contain a peer_token, which `z4 user add` generates for a new file.
+# With a secret, MySQL clients must use TLS unless they connect from loopback.
 secret: ""
 
 # Let cert-manager issue and renew the peers' certificate. The secret then needs no tls.crt, tls.key or ca.crt.

@@ -432,6 +432,7 @@ def test_http_uses_same_tokens_and_roles_as_grpc(tmp_path: Path) -> None:
         "partial": (PARTIAL, '"read"', "mail_*"),
     }
     with access.open("w") as file:
+        file.write('peer_token = "between peers"\n')
         for name, (token, roles, namespaces) in users.items():
             file.write(f'[users.{name}]\nroles = [{roles}]\nnamespaces = ["{namespaces}"]\n')
             file.write(f'tokens = ["{token_hash(token).hex()}"]\n')

@@ -155,3 +155,36 @@ def test_stalled_queries_are_evicted_only_for_queries_that_need_their_slots(
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("stalled_users", "busy_users", "eviction_count"),
+    [
+        pytest.param(["ann"], ["ann"] * 5, 0, id="one export during a burst"),
+        pytest.param(["ann", "bob"], ["ann"] * 5 + ["eve"], 0, id="two stalled readers"),
+        pytest.param(["ann", "bob", "eve"], ["ann"] * 5, 1, id="three stalled readers"),
+        pytest.param(["ann"] * 6, [], 4, id="six of one user"),
+        pytest.param(["bob", "eve", "joe", "kim"] * 2, [], 6, id="four users with two each"),
+    ],
+)
+def test_queries_are_evicted_only_while_stalled_readers_hold_three_of_eight_slots(
+    stalled_users: list[str], busy_users: list[str], eviction_count: int
+) -> None:
+    async def scenario() -> None:
+        slots = QuerySlots(max_concurrency=8, max_waiting=64)
+        queries = []
+        for user in stalled_users:
+            ticket = await slots.take(user, None)
+            ticket.query = StalledQuery(slots, ticket, stalled_s=10)
+            queries.append(ticket.query)
+        for user in busy_users:
+            await slots.take(user, None)
+
+        # The admitted queries never end, so the others keep waiting.
+        waits = [slots.take(user, 60) for user in ["ann"] * 8]
+        outcomes = await asyncio.gather(*waits, return_exceptions=True)
+        assert sum(query.is_evicted for query in queries) == eviction_count
+        assert sum(isinstance(outcome, Ticket) for outcome in outcomes) == eviction_count
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(scenario())

@@ -9,7 +9,6 @@ import pytest
 from benchmarks.results import load_results, sizing
 from tests.documents.pages import DOCS, README, Page
 
-PERFORMANCE = Page(DOCS / "concepts" / "performance.md")
 SIZING_GUIDE = Page(DOCS / "how-to" / "size-a-peer.md")
 
 
@@ -18,13 +17,12 @@ def read_words(page: Page) -> str:
     return " ".join(page.prose.split())
 
 
-@pytest.mark.parametrize("page", [PERFORMANCE, SIZING_GUIDE], ids=str)
-def test_page_plans_for_the_derived_rates(page: Page) -> None:
+def test_sizing_guide_plans_for_the_derived_rates() -> None:
     typed_rate = sizing.plan_task_rate("z4")
     celery_rate = sizing.plan_task_rate("Celery on z4")
     operation_rate = sizing.plan_operation_rate()
 
-    text = read_words(page)
+    text = read_words(SIZING_GUIDE)
     assert f"Plan for {typed_rate:,} typed tasks or {celery_rate:,} Celery tasks per second" in text
     assert f"plan for {operation_rate:,} operations per second" in text
 

@@ -63,7 +63,7 @@ class Terminal:
 
     @property
     def sql_port(self) -> int:
-        return int(re.search(r"-P (\d+)", self.demo_output)[1])
+        return int(re.search(r"jdbc:mysql://[\d.]+:(\d+)", self.demo_output)[1])
 
     def replace_ports(self, text: str) -> str:
         addresses = {"3306": str(self.sql_port), "127.0.0.1:6355": self.environment["Z4_ENDPOINT"]}

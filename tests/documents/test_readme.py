@@ -39,6 +39,7 @@ FIND = README.find_block("JSON_EXTRACT")
 MODULE = README.find_block("@app.task").code
 FAIL = README.find_block("z4-worker").code
 EXPLAIN = README.find_block("FROM search")
+ALERTS = README.find_block("FROM alerts")
 # The page on the demo shows a query that is rejected.
 DEMO_PAGE = Page(DOCS / "demo.md")
 SCAN = DEMO_PAGE.find_block("namespace = 'JFK';")
@@ -144,6 +145,16 @@ def test_statement_has_the_documented_output(
     else:
         pytest.skip("mysql is not installed, or Z4_MYSQL_CLIENTS is not set")
     assert match_output(page.find_output(block), output) is not None, output
+
+
+def test_rejected_create_has_the_documented_alert(terminal: Terminal) -> None:
+    program = terminal.replace_ports(CREATE).replace('"ada@example.com"', '"a" * 20_000')
+    (terminal.directory / "create.py").write_text(program)
+
+    terminal.run("python create.py", status=1)
+
+    shown = README.find_output(ALERTS)
+    wait_for(lambda: match_output(shown, terminal.query(ALERTS.code)) is not None, "the documented alert")
 
 
 def test_readme_guides_and_console_find_a_task_with_the_same_statement() -> None:

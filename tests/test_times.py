@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from itertools import pairwise
 
 import pytest
 from hypothesis import given
@@ -36,6 +35,14 @@ NOW = datetime(2022, 4, 16, 10, 0, tzinfo=UTC)
         ("2022-04-16T10:00:00Z", NOW),
         ("2022-04-16T12:00:00+02:00", NOW),
         ("2022-04-16T05:00:00-05:00", NOW),
+        ("2022-04-16t10:00:00z", NOW),
+        ("2022-04-16 12:00:00 +0200", NOW),
+        ("2022-04-16 12:00:00+02", NOW),
+        ("2022-04-16 10:00:00.000000001Z", NOW),
+        ("2022-04-16 9:30", NOW - timedelta(minutes=30)),
+        ("2022-04-16 10:00:00 UTC", NOW),
+        ("In 2 Hours", NOW + timedelta(hours=2)),
+        ("1 y 2 d ago", NOW - timedelta(days=367)),
     ],
 )
 def test_every_documented_time_format_is_parsed(text: str, expected: datetime) -> None:
@@ -51,7 +58,31 @@ def test_invalid_time_is_rejected_with_the_accepted_formats(text: str) -> None:
         parse_timestamp(text, NOW)
 
 
-@pytest.mark.parametrize("text", ["+99999999999d", "9999999d ago"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        *(f"2027-03-04{rest}" for rest in (" 10.30", " 10,30", " 10:30.5", " 10-15", "+02:00", " 1030")),
+        *(f"2027-03-04 10:30{rest}" for rest in (" PM", " CET", "+02:75", ":00:5")),
+        *("03/04/2027", "1:30", "in 1 month", "1700010100"),
+    ],
+)
+def test_time_with_another_possible_meaning_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="invalid time"):
+        parse_timestamp(text, NOW)
+
+
+def test_capital_m_is_rejected_with_both_alternatives() -> None:
+    for parse, texts in (
+        (parse_duration, ["3M", "3 M", "1h30M", "1M2d"]),
+        (parse_rate, ["100/M", "100 per 3M", "100perM"]),
+        (lambda text: parse_timestamp(text, NOW), ["+3M", "-3M", "in 3 M", "3M ago"]),
+    ):
+        for text in texts:
+            with pytest.raises(ValueError, match=r"3m.*90d"):
+                parse(text)
+
+
+@pytest.mark.parametrize("text", ["+99999999999d", "9999999d ago", "0001-01-01T00:00+02:00"])
 def test_out_of_range_time_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         parse_timestamp(text, NOW)
@@ -66,13 +97,18 @@ def test_out_of_range_time_is_rejected(text: str) -> None:
         ("1h 30min", timedelta(minutes=90)),
         ("500ms", timedelta(milliseconds=500)),
         ("1w2d", timedelta(days=9)),
+        ("30 seconds", timedelta(seconds=30)),
+        ("1 hour 5 minutes", timedelta(minutes=65)),
+        ("7 days", timedelta(days=7)),
+        ("1 y", timedelta(days=365)),
+        ("2H 3MIN 4S 5MS", timedelta(hours=2, minutes=3, seconds=4, milliseconds=5)),
     ],
 )
 def test_durations_are_sums_of_parts(text: str, expected: timedelta) -> None:
     assert parse_duration(text) == expected
 
 
-@pytest.mark.parametrize("text", ["", "h", "3 parsecs", "-3h", "3h-", "1h30"])
+@pytest.mark.parametrize("text", ["", "h", "3 parsecs", "-3h", "3h-", "1h30", "1 month", "1mo", "1:30"])
 def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="duration"):
         parse_duration(text)
@@ -85,9 +121,7 @@ def test_formatted_time_round_trips(at: datetime) -> None:
 
 @given(st.timedeltas(min_value=timedelta(0), max_value=timedelta(days=4000)))
 def test_printed_durations_are_within_the_last_shown_unit(length: timedelta) -> None:
-    text = format_duration(length)
-    years = sum(int(word) for word, unit in pairwise(text.split()) if unit == "y")
-    displayed = timedelta(days=365 * years) + parse_duration(text.split("y")[-1].strip() or "0")
+    displayed = parse_duration(format_duration(length))
     assert abs(displayed - length) <= max(length * 0.11, timedelta(milliseconds=51))
 
 

@@ -11,6 +11,7 @@ from contextlib import redirect_stderr, redirect_stdout
 
 import pytest
 
+from tests.cli.runner import run_cli
 from z4sql.app.command import build_parser
 from z4sql.cli import z4, z4t
 
@@ -90,10 +91,45 @@ def test_every_command_has_a_one_line_usage_and_reports_an_unknown_flag_first(
         ("schedule create x --every --payload a", "--every: needs a value"),
         ("--every 1h schedule create x", "'--every' must come after the command"),
         ("-t task", "missing command"),
+        ("help tassk", "unknown command 'tassk', did you mean 'task'"),
     ],
 )
 def test_usage_error_names_the_first_mistake(line: str, message: str) -> None:
     assert message in report_error(z4t.make_parser(), line.split())
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("consumers x", "consum x", "namespace purg x", "task delet x", "schedule deleted x"),
+        *("version", "workers", "list", "task list x --json", "task create x --delay 1h"),
+    ],
+)
+def test_destructive_or_dissimilar_name_is_not_suggested(line: str) -> None:
+    error = report_error(z4t.make_parser(), line.split())
+    assert "unknown" in error and "did you mean" not in error
+
+
+@pytest.mark.parametrize(
+    ("line", "command"),
+    [
+        ("help", ""),
+        ("-o json help", ""),
+        ("help task", "task"),
+        ("task help list", "task list"),
+        ("help kv set -- key", "kv set"),
+    ],
+)
+def test_help_command_prints_the_same_as_the_flag(line: str, command: str) -> None:
+    result = run_cli("z4t", *line.split())
+    assert (result.returncode, result.stdout) == (0, run_cli("z4t", *command.split(), "--help").stdout)
+    assert result.stdout.startswith(f"usage: z4t {command}")
+
+
+@pytest.mark.parametrize("group", ["task", "dead"])
+def test_retry_is_another_name_for_redrive(group: str) -> None:
+    options = z4t.make_parser().parse_args([group, "retry", "mail", "--all"])
+    assert options.parser.prog == f"z4t {group} redrive"
 
 
 def test_worker_does_not_suggest_reload_for_preload() -> None:

@@ -486,7 +486,7 @@ def test_namespaces_are_set_paused_and_shown(run: Run, client: Client) -> None:
     [
         (("namespace", "set", "wide", "--max-attempts", "99999999999"), "max_attempts"),
         (("namespace", "set", "wide", "--retention", "99999999999"), "retention"),
-        (("consume", "wide", "--lease", "999d"), "ack_deadline"),
+        (("consume", "wide", "--ack", "--lease", "999d"), "ack_deadline"),
     ],
 )
 def test_out_of_range_option_error_names_the_field(run: Run, words: tuple[str, ...], field: str) -> None:
@@ -630,7 +630,7 @@ def test_consume_exec_stores_the_whole_output_or_marks_the_task_dead(
     for task_id in ids[3:]:
         task = client.get("stored", task_id)
         assert task.state == "dead" and "65536" in task.last_error and task_id in err
-    assert run("consume", "stored", "--store-result")[0] == 2
+    assert run("consume", "stored", "--ack", "--store-result")[0] == 2
 
 
 @pytest.mark.parametrize("prefix", [(), ("kv",)])
@@ -808,8 +808,11 @@ def test_info_lists_members_and_invalid_usage_exits_2(run: Run, cluster: TestClu
         ["task", "cancel", "4003NPD1EW7TK0000000000000"],
         ["task", "cancel", "x", "y/4003NPD1EW7TK0000000000000"],
         ["consume"],
-        ["consume", "x", "--dead-on", "3"],
-        ["consume", "x", "--snooze-on", "3"],
+        ["consume", "x", "--ack", "--dead-on", "3"],
+        ["consume", "x", "--ack", "--snooze-on", "3"],
+        ["consume", "x", "--ack", "--no-ack"],
+        ["consume", "x", "--ack", "--exec", "true"],
+        ["consume", "x", "--exec", " "],
         ["-t", "nowhere", "namespace", "list"],
     ):
         code, out, err = run(*wrong)
@@ -821,7 +824,7 @@ def test_info_lists_members_and_invalid_usage_exits_2(run: Run, cluster: TestClu
 def test_unreachable_cluster_prints_one_line_and_exits_4(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("TIMEOUT_S", "RESPONSE_TIMEOUT_S"):
         monkeypatch.setattr(f"z4sql.cli.base.connection.{name}", UNREACHED_TIMEOUT_S)
-    for command in (["task", "list", "x"], ["consume", "x"], ["namespace", "list"], ["info"]):
+    for command in (["task", "list", "x"], ["consume", "x", "--ack"], ["namespace", "list"], ["info"]):
         code, out, err = run("-t", "127.0.0.1:1", *command)
         assert (
             (code, out) == (4, "")
@@ -933,7 +936,7 @@ def test_help_imports_no_slow_libraries() -> None:
     assert done.stdout == "[]\n", done.stderr
 
 
-@pytest.mark.parametrize(("name", "flags"), [("later", ()), ("later_programs", ("--exec", "true"))])
+@pytest.mark.parametrize(("name", "flags"), [("later", ("--ack",)), ("later_programs", ("--exec", "true"))])
 def test_consume_reports_a_new_namespace_and_waits(
     cluster: TestCluster, client: Client, name: str, flags: tuple[str, ...]
 ) -> None:
@@ -976,9 +979,16 @@ def test_program_that_ignores_sigterm_is_killed_before_its_task_is_returned(
     assert (consuming.returncode, client.get("stubborn", task_id).attempts) == (0, 0)
 
 
+def test_consume_without_a_mode_takes_no_task(run: Run, client: Client) -> None:
+    client.create("untouched")
+    code, out, err = run("consume", "untouched", "--count", "1")
+    assert (code, out) == (2, "") and "z4t task list untouched" in err
+    assert states(client, "untouched") == ["scheduled"]
+
+
 def test_an_interrupted_consumer_exits_130(cluster: TestCluster, client: Client) -> None:
     client.create("interrupted")
-    consuming = process(cluster, "consume", "interrupted")
+    consuming = process(cluster, "consume", "interrupted", "--ack")
     assert consuming.stdout is not None and consuming.stdout.readline() == "{\n"
     consuming.send_signal(signal.SIGINT)
     consuming.communicate(timeout=HANG_TIMEOUT_S)

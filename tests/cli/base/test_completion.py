@@ -64,7 +64,7 @@ def test_shell_completes_commands_flags_and_files(
 
     assert complete("z4t ") >= {"task", "namespace", "dead", "consume", "add-peer"}
     assert complete("z4t -t host task ") >= {"create", "explain", "reschedule"}
-    assert complete("z4t task re") == {"redrive", "reschedule"}
+    assert complete("z4t task re") == {"redrive", "reschedule", "retry"}
     flags = complete("z4t task list -")
     assert flags >= {"--from", "--to", "--state", "-ns"} and "-n" not in flags
     assert complete("z4t completion ") >= {"bash", "zsh", "fish"}

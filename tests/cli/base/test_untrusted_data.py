@@ -58,7 +58,7 @@ def test_no_command_sends_control_characters_to_a_terminal(
         f"task get hostile {dead} -o json",
         "task list hostile --state dead",
         *(f"export hostile --format {name}" for name in ("csv", "jsonl")),
-        "consume hostile --count 1",
+        "consume hostile --count 1 --ack",
         "kv get hostile",
         "kv list hostile -o json",
         "kv watch hostile --count 1",

@@ -119,6 +119,7 @@ def add_command(
     *,
     example: str,
     about: Mapping[str, Any] | None = None,
+    aliases: Sequence[str] = (),
 ) -> argparse.ArgumentParser:
     """Add a command that accepts the common flags, and return its parser.
 
@@ -130,9 +131,11 @@ def add_command(
         example: A command line to show at the end of the help.
         about: The definition of the command's first argument, if any. It is passed to `add_argument` as
             keyword arguments.
+        aliases: Other names of the command.
     """
     parser: argparse.ArgumentParser = commands.add_parser(
         name,
+        aliases=aliases,
         help=explanation,
         description=explanation[:1].upper() + explanation[1:] + ".",
         epilog=format_example(example),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 import sys
+import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any, Final, NoReturn
@@ -13,6 +14,10 @@ _FLAG: Final = re.compile(r"(?P<name>-[^\d= ][^= ]*)(=.*)?", re.DOTALL)
 """A flag and its attached value. Other words, such as ``-``, ``-2h`` and ``- a list``, are values."""
 _REPETITIONS: Final[dict[object, str]] = {"?": "[{}]", "*": "[{}...]", "+": "{}...", "A...": "{} ..."}
 """The notation for each `nargs` of an argument. argparse gives subcommands the value ``A...``."""
+_MIN_SIMILARITY: Final = 0.8
+"""The similarity at which a name is suggested. With less, ``help`` would count as a typo of ``health``."""
+_DESTRUCTIVE_COMMANDS: Final = frozenset({"consume", "purge", "delete"})
+"""The commands that are never suggested, because a user who follows a wrong guess would lose tasks."""
 
 
 class Parser(argparse.ArgumentParser):
@@ -28,6 +33,9 @@ class Parser(argparse.ArgumentParser):
 
         # argparse takes a word that matches this pattern, such as `-2h`, for a value instead of a flag.
         self._negative_number_matcher = re.compile(r"-\d")
+
+        self.forwarded_commands: Mapping[str, str] = {}
+        """The summary of each command that the program passes to another one before it parses anything."""
 
     @property
     def synopsis(self) -> str:
@@ -74,23 +82,28 @@ class Parser(argparse.ArgumentParser):
         line = " ".join(message.split())
         self.exit(2, f"{self.prog}: {line}; see {self.prog} --help\n")
 
-    def group_commands(self, topics: Mapping[str, Sequence[str]]) -> None:
-        """List the subcommands by topic at the top of the help.
+    def group_commands(self, topics: Mapping[str, Sequence[str]], *, others: Sequence[str] = ()) -> None:
+        """List the subcommands by topic at the top of the help. A command that is omitted is not listed.
 
         Args:
-            topics: The names of the commands under each heading. A command that is omitted is not listed.
+            topics: The names of the commands under each heading.
+            others: The commands that the last section names without their summaries.
         """
         # The subcommands are the last positional argument. Remove it from its section of the help.
         commands: Any = self._positionals._group_actions.pop()
         entries = {entry.dest: entry for entry in commands._choices_actions}
+        for name, summary in self.forwarded_commands.items():
+            entries[name] = argparse.Action([], name, help=summary)
 
-        for position, (title, names) in enumerate(topics.items()):
+        default_sections = self._action_groups[:]
+        for title, names in topics.items():
             section = self.add_argument_group(title)
             section._group_actions.extend(entries[name] for name in names)
+        if others:
+            self.add_argument_group("other commands", textwrap.fill(", ".join(others), break_on_hyphens=False))
 
-            # argparse has appended the section. Move it before the default sections.
-            self._action_groups.pop()
-            self._action_groups.insert(position, section)
+        # argparse has appended the new sections. Move them before the default ones.
+        self._action_groups = [*self._action_groups[len(default_sections) :], *default_sections]
 
     def _collect_flags(self) -> set[str]:
         """Return the flags of this command and of all its subcommands."""
@@ -115,12 +128,29 @@ class Parser(argparse.ArgumentParser):
                 self._check_flag(flag["name"])
             elif word in commands:
                 return
+            elif commands and word == "help":
+                self._show_help(remaining)
             elif commands:
-                self.error(_describe_unknown("command", word, commands))
+                self._reject_command(word)
 
         if commands:
             self.print_help(sys.stderr)
             self.error("missing command")
+
+    def _show_help(self, words: Iterator[str]) -> NoReturn:
+        """Print the help of the subcommand that `words` start with, or else of this command, and exit."""
+        commands = get_commands(self)
+        word = next(words, "")
+        if word in commands:
+            commands[word]._show_help(words)
+        if commands and word and not _FLAG.fullmatch(word):
+            self._reject_command(word)
+
+        self.print_help()
+        self.exit()
+
+    def _reject_command(self, word: str) -> NoReturn:
+        self.error(_describe_unknown("command", word, [*get_commands(self), *self.forwarded_commands]))
 
     def _skip_value(self, flag: str, action: argparse.Action, remaining: Iterator[str]) -> None:
         """Consume the next word if `flag` takes exactly one value, and exit if that value is missing."""
@@ -209,14 +239,19 @@ def format_value(action: argparse.Action) -> str:
     return notation.format(name)
 
 
+def find_similar(name: str, known: Iterable[str]) -> str:
+    """Return the entry of `known` of which `name` is most likely a typo, or an empty string."""
+    matches = get_close_matches(name, known, n=1, cutoff=_MIN_SIMILARITY)
+    return matches[0] if matches else ""
+
+
 def _describe_unknown(kind: str, value: str, known: Iterable[str]) -> str:
     """Return the error for an unknown flag or command, with a suggestion if it looks like a typo."""
     message = f"unknown {kind} {value!r}"
 
-    matches = get_close_matches(value, known, n=1)
-    if not matches:
+    suggestion = find_similar(value, known)
+    if not suggestion or suggestion in _DESTRUCTIVE_COMMANDS:
         return message
-    suggestion = matches[0]
 
     # A prefix makes a different word, as in "preload" and "unpause", and the shorter one could do harm.
     stem = re.escape(suggestion.lstrip("-"))

@@ -208,7 +208,7 @@ def test_produce_reports_lines_whose_tasks_would_expire_before_delivery(tmp_path
     )
     done = run_cli("z4t", "produce", str(path), "-ns", "late", "--dry-run")
     assert (done.returncode, done.stdout) == (0, "5 tasks would be created, 3 will expire before delivery\n")
-    named = [line.split(": ")[1] for line in done.stderr.splitlines()]
+    named = [line.split(": ")[2] for line in done.stderr.splitlines()]
     assert named == ["line 1", "line 3", "line 5"]
     assert "expire_at" in done.stderr
 

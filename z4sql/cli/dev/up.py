@@ -32,6 +32,7 @@ from z4sql.cli.dev.local_cluster import (
 )
 from z4sql.server.config import PREFIX, ConfigError, check_setting, is_loopback, load
 from z4sql.testing import ClusterFailed
+from z4sql.user_files import read_text
 
 _FIELDS: Final = ("data", "settings", "peers", "artifact")
 _DERIVED_SETTINGS: Final = (
@@ -199,9 +200,11 @@ def read(path: Path) -> ClusterPlan:
         FileError: If the file is unreadable or invalid, or one of its ports is in use.
     """
     try:
-        root = yaml.compose(path.read_text(), Loader=yaml.SafeLoader)
-    except (OSError, UnicodeDecodeError) as problem:
-        raise FileError(f"{path}: {getattr(problem, 'strerror', None) or problem}") from None
+        root = yaml.compose(read_text(path), Loader=yaml.SafeLoader)
+    except OSError as problem:
+        raise FileError(f"{path}: {problem.strerror}") from None
+    except yaml.reader.ReaderError as problem:
+        raise FileError(f"{path}: {problem.reason}; save it as UTF-8 text") from None
     except yaml.MarkedYAMLError as problem:
         mark = problem.problem_mark
         line = mark.line + 1 if mark else 1

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import os
+import shlex
+import shutil
 import sys
 import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import astuple, replace
 from pathlib import Path
 from typing import Final
 
+from raftcore import StorageError
 from z4sql.cli.dev.local_cluster import PeerPorts, default_ports, find_busy_ports, free_ports, reserve_ports
 from z4sql.client import Client, Z4Error
 from z4sql.server import main
+from z4sql.server.cluster.peer_state import count_unfinished_tasks
 from z4sql.server.config import load_single_peer
 
 _POLL_S: Final = 0.02
@@ -25,33 +29,68 @@ def run(data_dir: Path | None, port: int | None, sql_port: int | None) -> int:
     """Run a peer until a signal stops it, and return the exit code.
 
     ``Z4_*`` variables are ignored, because they probably describe another cluster. If `port` or `sql_port`
-    is given and in use, the command fails instead of choosing another port.
+    is given and in use, the command fails instead of choosing another port. Without `data_dir`, the peer
+    starts empty in a temporary directory, which is deleted at the end unless that could lose tasks.
     """
-    with ExitStack() as stack:
-        try:
-            ports = _choose_ports(port, sql_port)
-            directory = data_dir
-            if directory is None:
-                directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="z4-dev-")))
-            directory.mkdir(parents=True, exist_ok=True)
+    try:
+        ports = _choose_ports(port, sql_port)
+        directory = data_dir or Path(tempfile.mkdtemp(prefix="z4-dev-"))
+        directory.mkdir(parents=True, exist_ok=True)
 
-            log = directory / "log"
-            with _redirect_stderr(log):
-                code = _serve(directory, ports, is_temporary=data_dir is None)
-        except OSError as problem:
-            print(f"z4 dev: {problem}", file=sys.stderr)
-            return 1
+        log = directory / "log"
+        with _redirect_stderr(log):
+            code = _serve(directory, ports, is_temporary=data_dir is None)
+    except OSError as problem:
+        print(f"z4 dev: {problem}", file=sys.stderr)
+        return 1
 
-        if code:
-            # The peer's error went to the log, so repeat it on the terminal with this command's name.
-            lines = log.read_text(errors="replace").splitlines()
-            errors = [line for line in lines if line.startswith("z4 ")]
-            print(errors[-1].replace("z4 server", "z4 dev", 1), file=sys.stderr)
-        return code
+    if code:
+        # The peer's error went to the log, so repeat it on the terminal with this command's name.
+        lines = log.read_text(errors="replace").splitlines()
+        errors = [line for line in lines if line.startswith("z4 ")]
+        print(errors[-1].replace("z4 server", "z4 dev", 1), file=sys.stderr)
+
+    if data_dir is None:
+        reason = _find_reason_to_keep(directory, has_failed=bool(code))
+        if reason:
+            _print_continuation(reason, directory, port, sql_port)
+        else:
+            shutil.rmtree(directory)
+    return code
+
+
+def _find_reason_to_keep(directory: Path, *, has_failed: bool) -> str:
+    """Return why deleting the directory of the stopped peer could lose tasks, or an empty string."""
+    if has_failed:
+        # The stored state may lack the latest tasks, which only the Raft log then has.
+        return "The peer failed"
+
+    try:
+        count = count_unfinished_tasks(directory / "db")
+    except StorageError as problem:
+        return f"The tasks cannot be counted ({problem})"
+
+    if not count:
+        return ""
+    return "1 task is unfinished" if count == 1 else f"{count} tasks are unfinished"
+
+
+def _print_continuation(reason: str, directory: Path, port: int | None, sql_port: int | None) -> None:
+    words = ["z4", "dev", "--data-dir", str(directory)]
+    if port:
+        words += ["--port", str(port)]
+    if sql_port:
+        words += ["--sql-port", str(sql_port)]
+
+    # The peer may have stopped because its terminal was closed.
+    with suppress(OSError):
+        print(
+            f"\n{reason}, so the data was kept. To continue, run:\n\n  {shlex.join(words)}", file=sys.stderr
+        )
 
 
 def _serve(directory: Path, ports: PeerPorts, *, is_temporary: bool) -> int:
-    data = f"{directory} (deleted on exit; use --data-dir to keep it)" if is_temporary else directory
+    data = f"{directory} (deleted on exit, unless tasks are unfinished)" if is_temporary else directory
     banner = (
         "z4 is ready. Press Ctrl-C to stop it.\n\n"
         f"  Console   http://127.0.0.1:{ports.service}/\n"
@@ -73,6 +112,10 @@ def _choose_ports(port: int | None, sql_port: int | None) -> PeerPorts:
         OSError: A requested port is in use.
     """
     (usual,) = default_ports(1)
+    if port:
+        # This is probably a second peer, which must leave the default ports to the first one.
+        (unused,) = free_ports(1)
+        usual = replace(usual, peer=unused.peer, metrics=unused.metrics)
     wanted = replace(usual, service=port or usual.service, sql=sql_port or usual.sql)
 
     requested = {port, sql_port}

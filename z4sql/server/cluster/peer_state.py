@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -10,6 +11,7 @@ from raftcore import Host, NodeId, ShardId, StateMachine, Store, state_directory
 from raftcore.kv.shard import KvShard
 from z4sql.server.cluster.shards import TASKS
 from z4sql.tasks.formats.clock_steps import NEVER_SET, ClockSteps
+from z4sql.tasks.formats.record import FINISHED
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.effects import Effects
@@ -141,3 +143,17 @@ class ClusterClock:
         if not time.is_synchronized:
             return time.clocks.wall_us()
         return time.now_us() + self._state.offset_us()
+
+
+def count_unfinished_tasks(directory: Path) -> int:
+    """Return the number of unfinished tasks in the state directory of a peer that has stopped cleanly.
+
+    Raises:
+        StorageError: If the state cannot be read.
+    """
+    count = 0
+    for path in directory.glob(f"state-{TASKS}-*"):
+        with closing(Store.open(path, wal=False, read_only=True)) as store:
+            for counts in TaskReader(store).counts_of_namespaces().values():
+                count += sum(number for state, number in counts.items() if state not in FINISHED)
+    return count

@@ -20,6 +20,7 @@ from pathlib import Path
 import grpc
 import pytest
 import uvloop
+from structlog.testing import capture_logs
 
 from h2rpc import asgi, connection, grpc_messages, http1, read_scheduler
 from h2rpc import listener as http2_listener
@@ -133,6 +134,26 @@ async def test_thousand_open_connections_do_not_block_a_new_client(listener: Lis
         for _, writer in opened:
             writer.close()
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@pytest.mark.parametrize(
+    ("config", "max_files", "cause"),
+    [(ListenerConfig(), 1, "LimitNOFILE"), (ListenerConfig(max_connections=0), 10_000, "of 0 connections")],
+)
+async def test_dropped_connections_are_logged_once_with_the_limit(
+    config: ListenerConfig, max_files: int, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http2_listener, "connection_file_limit", lambda: max_files)
+    monkeypatch.setattr(http2_listener, "_WARNING_INTERVAL_S", float("inf"))
+    async with serving(config) as listener:
+        with capture_logs() as logs:
+            for _ in range(3):
+                reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)
+                assert await reader.read() == b""
+                writer.close()
+
+    (warning,) = logs
+    assert warning["event"] == "connection_limit_reached" and cause in warning["reason"]
 
 
 async def test_oldest_unauthenticated_connections_are_evicted_at_the_limit() -> None:

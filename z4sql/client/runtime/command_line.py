@@ -100,7 +100,9 @@ class Parser(argparse.ArgumentParser):
             section = self.add_argument_group(title)
             section._group_actions.extend(entries[name] for name in names)
         if others:
-            self.add_argument_group("other commands", textwrap.fill(", ".join(others), break_on_hyphens=False))
+            self.add_argument_group(
+                "other commands", textwrap.fill(", ".join(others), break_on_hyphens=False)
+            )
 
         # argparse has appended the new sections. Move them before the default ones.
         self._action_groups = [*self._action_groups[len(default_sections) :], *default_sections]

@@ -52,6 +52,7 @@ from z4sql.client.workers.failures import (
     find_verdict,
     is_failure,
     report_failure,
+    skip_worker_frames,
 )
 from z4sql.client.workers.outcomes import AttemptOutcome
 from z4sql.client.workers.steps import StepSink
@@ -278,7 +279,8 @@ class Executor:
 
         fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
         context = self._innermost_context or copy_context()
-        context.run(log.error, "handler_failed task=%s", task.id, exc_info=shown, extra=fields)
+        details = (type(shown), shown, skip_worker_frames(shown.__traceback__))
+        context.run(log.error, "handler_failed task=%s", task.id, exc_info=details, extra=fields)
 
 
 def _find_log() -> AttemptLog | None:

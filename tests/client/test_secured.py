@@ -201,7 +201,9 @@ def test_z4t_accepts_a_token_and_ca_from_flags_or_the_environment(
     assert z4t.main(["task", "get", "cli", task_id, "-o", "json"]) == 0
     assert json.loads(capsys.readouterr().out)["id"] == task_id
     assert z4t.main(["info"]) == 0 and z4t.main(["check"]) == 0
-    assert z4t.main(["consume", "cli-none", "--ack", "--count", "1", "--timeout", "1s", "--lease", "1ms"]) == 2
+    assert (
+        z4t.main(["consume", "cli-none", "--ack", "--count", "1", "--timeout", "1s", "--lease", "1ms"]) == 2
+    )
     capsys.readouterr()
     monkeypatch.setenv("Z4_TOKEN", TOKENS["consumer"])
     assert z4t.main(["task", "get", "cli", task_id]) == 6

@@ -321,6 +321,11 @@ def read_namespace(options: argparse.Namespace, specified: str | None = None) ->
     return str(specified or flagged)
 
 
+def is_task_id(word: str) -> bool:
+    """Return True if `word` has the form of a task ID."""
+    return _TASK_ID.fullmatch(word) is not None
+
+
 def read_task_references(options: argparse.Namespace, specified: Sequence[str]) -> list[tuple[str, str]]:
     """Parse ``NAMESPACE ID...``, ``NAMESPACE/ID...`` or ``-ns NAME ID...`` into (namespace, ID) pairs.
 
@@ -332,8 +337,11 @@ def read_task_references(options: argparse.Namespace, specified: Sequence[str]) 
     namespace = options.namespace or options.queue
     words = list(specified)
     if not namespace and words and "/" not in words[0]:
+        if is_task_id(words[0]) and not is_task_id(words[-1].rpartition("/")[2]):
+            raise CommandError(f"the namespace must come before the ID, as in: {words[-1]} {words[0]}", USAGE)
+
         # A single ID must not be taken for a namespace without tasks.
-        is_single_id = len(words) == 1 and _TASK_ID.fullmatch(words[0]) is not None
+        is_single_id = len(words) == 1 and is_task_id(words[0])
         if not is_single_id:
             namespace = words.pop(0)
 

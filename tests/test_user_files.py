@@ -8,12 +8,14 @@ import pytest
 
 from tests.cli.runner import run_cli
 from z4sql.access.certificates import create_certificates
-from z4sql.access.users import AccessFileError, add_to_file, read_directory
+from z4sql.access.users import AccessFileError, add_to_file, password_hashes, read_directory
+from z4sql.cli import users
 from z4sql.cli.base.errors import CommandError
 from z4sql.cli.dev import up
 from z4sql.cli.tasks import push
 from z4sql.client import TokenFile
 from z4sql.client.access import Tls, read_tls_files
+from z4sql.server.config import ConfigError, load
 
 
 def read_token(path):
@@ -23,6 +25,10 @@ def read_token(path):
 def read_users(path):
     add_to_file(path, "bob", {})
     return sorted(read_directory(path).users)
+
+
+def read_settings(path):
+    return load({"config": path}, {}).peer_id
 
 
 def read_cluster_file(path):
@@ -40,6 +46,7 @@ def read_tasks(path):
 READERS = [
     (read_token, "z4_secret\n", "z4_secret"),
     (read_users, '[users."zoë"]\nroles = ["read"]\n', ["bob", "zoë"]),
+    (read_settings, '# Zoë\npeer_id = "first"\n', "first"),
     (read_cluster_file, "# Zoë's cluster\npeers:\n  first:\n", ["first"]),
     (push._read_lines, "whsec_abc\nwhsec_def\n", ["whsec_abc", "whsec_def"]),
     (read_tasks, "\n" + '{"namespace": "mail", "payload": "Łódź"}\n' * 3, "3 tasks would be created\n"),
@@ -57,7 +64,9 @@ def test_file_from_windows_gives_the_same_result(tmp_path, read, text, expected)
 def test_utf_16_file_is_rejected_with_its_name(tmp_path, read, text, _expected):
     path = tmp_path / "file"
     path.write_text(text, encoding="utf-16", newline="\r\n")
-    with pytest.raises((OSError, AccessFileError, CommandError, up.FileError), match="UTF-8") as raised:
+    with pytest.raises(
+        (OSError, AccessFileError, CommandError, ConfigError, up.FileError), match="UTF-8"
+    ) as raised:
         read(path)
     assert str(path) in str(raised.value)
 
@@ -67,6 +76,26 @@ def test_indented_json_is_rejected_with_the_expected_format(tmp_path):
     path.write_text('[\n  {\n    "namespace": "mail"\n  }\n]\n')
     with pytest.raises(CommandError, match="one UTF-8 object per line"):
         read_tasks(path)
+
+
+def add_password(content):
+    return run_cli("z4", "user", "add", "ada", "--password", stdin_bytes=content)
+
+
+@pytest.mark.parametrize("template", ["{}", "{}\n", "{}\r\n", "\ufeff{}\r\n\r\n"])
+def test_password_loses_only_the_mark_and_its_line_end(template, monkeypatch):
+    passwords = []
+    monkeypatch.setattr(
+        users, "password_hashes", lambda text: passwords.append(text) or password_hashes(text)
+    )
+    assert add_password(template.format(" Zoë's secret\t ").encode()).returncode == 0
+    assert passwords == [" Zoë's secret\t "]
+
+
+@pytest.mark.parametrize(("text", "encoding"), [("Zoë", "cp1252"), ("Zoe", "utf-16"), ("Zoe", "utf-16-le")])
+def test_password_in_another_encoding_is_rejected(text, encoding):
+    result = add_password(f"{text}\r\n".encode(encoding))
+    assert (result.returncode, result.stdout) == (2, "") and "UTF-8" in result.stderr
 
 
 def test_pem_files_lose_only_their_byte_order_marks(tmp_path):

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.runtime.tuning import ImportBlocker
+from z4sql.user_files import NOT_UTF_8
 
 with ImportBlocker("rich"):
     from z4sql.access.users import (
@@ -113,12 +114,29 @@ def _build_user_entry(options: argparse.Namespace) -> dict[str, str | list[str]]
         entry["namespaces"] = options.namespace
 
     if options.password:
-        password = getpass.getpass() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\n")
+        password = _read_password()
         try:
             entry["passwords"] = [format_password_hashes(password_hashes(password))]
         except ValueError as problem:
             raise CommandError(str(problem), USAGE) from None
     return entry
+
+
+def _read_password() -> str:
+    """Prompt for a password, or read the first line of standard input. Spaces are part of the password."""
+    if sys.stdin.isatty():
+        return getpass.getpass()
+
+    problem = CommandError(f"cannot read the password from stdin: {NOT_UTF_8}", USAGE)
+    try:
+        line = sys.stdin.buffer.readline().decode("utf-8-sig")
+    except UnicodeDecodeError:
+        raise problem from None
+
+    # No client can send a password with this character, of which UTF-16 has many.
+    if "\0" in line:
+        raise problem
+    return line.removesuffix("\n").removesuffix("\r")
 
 
 def _create_token_file(path: Path, token: str) -> None:

@@ -137,7 +137,7 @@ def test_z4_access_prints_valid_access_file_table(
 ) -> None:
     import io
 
-    monkeypatch.setattr("sys.stdin", io.StringIO("s3cret\n"))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"s3cret\n")))
     arguments = ["user", "add", "who", "--role", "read", "--namespace", "a_*", "--password", "--token"]
     assert z4.main(arguments) == 0
     captured = capsys.readouterr()

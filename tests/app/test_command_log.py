@@ -1,4 +1,4 @@
-"""Tests for the flags and the log of ``z4-worker``."""
+"""Tests for the flags and the log of ``z4 worker``."""
 
 from __future__ import annotations
 
@@ -12,12 +12,16 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 
 pytestmark = pytest.mark.system
 
-COMMAND = [sys.executable, "-m", "z4sql.app"]
+COMMAND = [sys.executable, "-m", "z4sql.cli.z4", "worker"]
 MODULE = """
 from z4sql.app import App
 
 app = App("flags")
 pinned = App("pinned", "127.0.0.1:1")
+
+@app.task(process=True)
+def compute() -> int:
+    return 42
 
 @app.task
 def fail() -> None:
@@ -44,6 +48,8 @@ def test_worker_uses_the_endpoint_flag_and_logs_pauses_and_short_tracebacks(clus
         try:
             wait_for(lambda: "KeyError: 'Ada'" in log.read_text(), "the failure")
             wait_for(lambda: "namespace_paused namespace=flags.paused:" in log.read_text())
+            task_id = cluster.client.create("flags.compute", payload=b"{}")
+            assert cluster.client.wait("flags.compute", task_id, timeout=HANG_TIMEOUT_S) == b"42"
         finally:
             worker.terminate()
 

@@ -101,6 +101,19 @@ def test_programs_print_their_version(program: str) -> None:
     assert run(f"z4sql.cli.{program}", "--version").stdout.startswith(f"{program} {RELEASE}\n")
 
 
+@pytest.mark.parametrize(("module", "words"), [("z4sql.cli.z4t", ["status"]), ("z4sql.app", [])])
+def test_forwarded_command_imports_no_further_library(module: str, words: list[str]) -> None:
+    def list_imports(*arguments: str) -> set[str]:
+        log = run(*arguments, "--help", PYTHONPROFILEIMPORTTIME="1").stderr
+        return {line.rpartition("|")[2].strip() for line in log.splitlines()}
+
+    direct = list_imports(module, *words)
+    added = list_imports("z4sql.cli.z4", *(words or ["worker"])) - direct
+    assert "argparse" in direct
+    assert not [name for name in added if name.startswith(("structlog", "z4sql.server", "z4sql.access"))]
+    assert len(added) < 20, added
+
+
 def test_first_log_event_reports_the_version_and_data_directory(tmp_path: Path) -> None:
     (tmp_path / "peer").mkdir()
     (tmp_path / "db").write_text("")

@@ -14,6 +14,7 @@ import pytest
 from tests.cli.runner import run_cli
 from z4sql.app.command import build_parser
 from z4sql.cli import z4, z4t
+from z4sql.client.runtime.command_line import get_commands
 
 
 def walk(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
@@ -53,10 +54,38 @@ def test_every_command_has_a_valid_example_of_itself(program: argparse.ArgumentP
         assert f"{program.parse_args(arguments).parser.prog} ".startswith(f"{command.prog} ")
 
 
-def test_top_level_help_lists_every_command_but_those_of_kv_raft(program: argparse.ArgumentParser) -> None:
-    listed = re.findall(r"^  ([a-z][a-z_-]+)  ", program.format_help(), re.MULTILINE)
-    commands = [command.prog.split()[1] for command in walk(program) if command.prog.count(" ") == 1]
-    assert sorted(listed) == sorted({*commands} - {"ping", "add_node", "remove_node"})
+@pytest.mark.parametrize("name", ["z4", "z4t"])
+def test_top_level_help_lists_every_command_but_those_of_kv_raft(name: str) -> None:
+    commands = set(get_commands(z4t.make_parser()))
+    assert commands == set(z4t.COMMANDS)
+    if name == "z4":
+        own_commands = {*get_commands(z4.make_parser()), "worker"}
+        assert commands.isdisjoint(own_commands)
+        commands |= own_commands
+
+    text = run_cli(name, "--help").stdout
+    others = text.partition("other commands:\n")[2].partition("\n\n")[0]
+    listed = re.findall(r"^  ([a-z][a-z_-]+)  ", text, re.MULTILINE) + others.replace(",", "").split()
+    assert sorted(listed) == sorted(commands - {"ping", "add_node", "remove_node"})
+    assert re.search(r"^\w.*:$", text, re.MULTILINE)[0] == "common commands:"
+
+
+@pytest.mark.parametrize("line", ["task list --help", "help dead list", "status --odd", "namespace pause"])
+def test_z4_runs_the_commands_of_z4t(line: str) -> None:
+    forwarded, direct = (run_cli(name, *line.split()) for name in ("z4", "z4t"))
+    assert "z4t" in direct.stdout + direct.stderr
+    assert (forwarded.returncode, forwarded.stdout) == (direct.returncode, direct.stdout)
+    assert forwarded.stderr == direct.stderr
+
+
+@pytest.mark.parametrize("line", ["worker --help", "help worker"])
+def test_z4_runs_the_worker(line: str) -> None:
+    assert run_cli("z4", *line.split()).stdout == build_parser().format_help()
+
+
+def test_z4_suggests_the_commands_of_the_other_programs() -> None:
+    assert "did you mean 'worker'" in report_error(z4.make_parser(), ["workers"])
+    assert "did you mean" not in report_error(z4.make_parser(), ["consumers"])
 
 
 def report_error(program: argparse.ArgumentParser, words: list[str]) -> str:

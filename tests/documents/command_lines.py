@@ -44,8 +44,17 @@ def find_commands(script: str) -> Iterator[list[str]]:
             words.append(word)
 
 
+def _forward(command: list[str]) -> list[str]:
+    """Return the command line of the program that actually runs `command`."""
+    if command[0] != "z4":
+        return command
+    program, arguments = z4.find_program(command[1:])
+    return [program, *arguments]
+
+
 def find_usage_error(command: list[str]) -> str:
     """Return the error that the program reports for a complete command line, or an empty string."""
+    command = _forward(command)
     with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()) as errors:
         try:
             build_parsers()[command[0]].parse_args(command[1:])
@@ -56,6 +65,7 @@ def find_usage_error(command: list[str]) -> str:
 
 def find_unknown_words(command: list[str]) -> list[str]:
     """Return the unknown subcommands and flags of a command line that may lack arguments."""
+    command = _forward(command)
     parser, *_ = path = [build_parsers()[command[0]]]
     words = iter(command[1:])
     for word in words:

@@ -12,6 +12,7 @@ import io
 import os
 import sys
 from collections.abc import Sequence
+from itertools import chain
 from typing import Final
 
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, redact_stderr, report_error
@@ -21,15 +22,26 @@ from z4sql.client.access import change_reason
 from z4sql.client.runtime.command_line import Parser
 
 _TOPICS: Final = {
-    "tasks": ("task", "dead", "schedule", "produce", "consume", "export"),
-    "namespaces and limits": ("namespace", "limit", "quota"),
-    "key-value store": ("kv", "bus"),
-    "monitoring": ("status", "health", "info", "check"),
-    "membership": ("member", "add-peer", "remove-peer", "leader", "drain", "voters"),
-    "shards and backups": ("shard", "replica", "plan", "backup"),
-    "tools": ("bench", "fault", "completion"),
+    "common commands": ("status", "task", "dead", "namespace", "schedule"),
+    "more about tasks": ("produce", "consume", "export", "limit", "quota"),
+    "cluster": (
+        "health",
+        "check",
+        "backup",
+        "member",
+        "add-peer",
+        "remove-peer",
+        "leader",
+        "drain",
+        "voters",
+    ),
+    "tools": ("bench", "completion"),
 }
-"""The commands that the help lists. It omits kv-raft's names ``ping``, ``add_node`` and ``remove_node``."""
+_RARE_COMMANDS: Final = ("kv", "bus", "shard", "replica", "plan", "info", "fault")
+LISTED_COMMANDS: Final = (*chain.from_iterable(_TOPICS.values()), *_RARE_COMMANDS)
+"""The commands that the help lists."""
+COMMANDS: Final = (*LISTED_COMMANDS, "ping", "add_node", "remove_node")
+"""All commands, including the names from kv-raft."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -72,7 +84,7 @@ def make_parser() -> argparse.ArgumentParser:
         parents=[create_common_flags(suppress=False)],
         allow_abbrev=False,
     )
-    members.add_member_flags(parser, suppress=False)
+    members.add_member_flags(parser, is_root=True)
     parser.add_argument("--version", action="version", version=VERSION_TEXT, help="print the version")
 
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
@@ -98,7 +110,7 @@ def make_parser() -> argparse.ArgumentParser:
     ):
         module.add(commands)
 
-    parser.group_commands(_TOPICS)
+    parser.group_commands(_TOPICS, others=_RARE_COMMANDS)
     # `z4t completion` generates its script from the root parser.
     parser.set_defaults(program=parser)
     return parser

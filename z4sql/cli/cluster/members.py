@@ -60,7 +60,7 @@ def add(commands: Commands) -> None:
     )
     remove_parser.add_argument("--force", action="store_true", help=_FORCE_HELP)
     for parser in (add_parser, remove_parser):
-        add_member_flags(parser, suppress=True)
+        add_member_flags(parser, is_root=False)
 
     add_kv_raft_commands(commands, "z4t")
 
@@ -98,26 +98,20 @@ def add_kv_raft_commands(commands: Commands, prefix: str) -> None:
     remove_parser.add_argument("--force", action="store_true", help=_FORCE_HELP)
 
 
-def add_member_flags(parser: argparse.ArgumentParser, *, suppress: bool) -> None:
+def add_member_flags(parser: argparse.ArgumentParser, *, is_root: bool) -> None:
     """Add the flags ``-p`` and ``-id``, which are accepted both before and after the command.
 
-    Set `suppress` on a subcommand's parser, so that its defaults do not overwrite earlier flags.
+    Only the root parser has their defaults, so that a subcommand does not overwrite earlier flags. Only a
+    subcommand shows them in its help.
     """
-    default = argparse.SUPPRESS if suppress else None
-    parser.add_argument(
-        "-p",
-        dest="peer_address",
-        metavar="HOST:PORT",
-        default=default,
-        help="Raft address of the new peer (required for add-peer)",
-    )
-    parser.add_argument(
-        "-id",
-        dest="id",
-        metavar="NAME",
-        default=default,
-        help="ID of the peer (required for add-peer and remove-peer)",
-    )
+    for flag, name, metavar, help_text in (
+        ("-p", "peer_address", "HOST:PORT", "Raft address of the new peer (required for add-peer)"),
+        ("-id", "id", "NAME", "ID of the peer (required for add-peer and remove-peer)"),
+    ):
+        if is_root:
+            parser.add_argument(flag, dest=name, metavar=metavar, help=argparse.SUPPRESS)
+        else:
+            parser.add_argument(flag, dest=name, metavar=metavar, default=argparse.SUPPRESS, help=help_text)
 
 
 def _info(options: argparse.Namespace) -> None:

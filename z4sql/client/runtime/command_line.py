@@ -35,7 +35,7 @@ class Parser(argparse.ArgumentParser):
         self._negative_number_matcher = re.compile(r"-\d")
 
         self.forwarded_commands: Mapping[str, str] = {}
-        """The summary of each command that the program passes to another one before it parses anything."""
+        """The commands that the program passes to another one before it parses anything, with summaries."""
 
     @property
     def synopsis(self) -> str:

@@ -25,13 +25,22 @@ class Call:
 
     def __init__(self, world: DeliveryWorld) -> None:
         self._requests, self._responses = asyncio.Queue[bytes](), asyncio.Queue[bytes | None]()
-        context: Any = SimpleNamespace(read=self._requests.get, write=self._responses.put)
+        context: Any = SimpleNamespace(read=self._requests.get, write=self._respond)
         self.handler = asyncio.create_task(
             ConsumeStream(world.dispatcher, "", context, lambda *_: None).run()
         )
         self.handler.add_done_callback(lambda task: task.cancelled() or task.exception())
-        self.write = self._requests.put
         self.has_response = asyncio.Event()
+        self.is_silent = False
+        """Whether the messages of both ends are lost, which neither of them notices."""
+
+    async def write(self, data: bytes) -> None:
+        if not self.is_silent:
+            self._requests.put_nowait(data)
+
+    async def _respond(self, data: bytes) -> None:
+        if not self.is_silent:
+            self._responses.put_nowait(data)
 
     async def read(self) -> pb.ConsumeResponse:
         if (data := await self._responses.get()) is None:
@@ -58,6 +67,7 @@ class Network:
         self._world = world
         self.is_up = True
         self.opened = asyncio.Queue[Call]()
+        self.calls: list[Call] = []
 
     async def leader(self, _timeout_s: float) -> str | None:
         return "leader" if self.is_up else None
@@ -67,7 +77,18 @@ class Network:
 
     async def stream(self, *_: object) -> Call:
         self.opened.put_nowait(call := Call(self._world))
+        self.calls.append(call)
         return call
+
+    async def break_calls(self, silent_s: float = 0) -> None:
+        """Lose all messages of the open calls for `silent_s`, and then break the calls."""
+        calls, self.calls = self.calls, []
+        for call in calls:
+            call.is_silent = True
+        if silent_s:
+            await asyncio.sleep(silent_s)
+        for call in calls:
+            call.cancel()
 
     async def ping(self, _call: Call) -> bool:
         return self.is_up

@@ -108,3 +108,24 @@ async def set_rate_limit(world: DeliveryWorld, kind: str, namespace: str, rate_p
         await world.configure(namespace, SettingsChange(rate_limit_per_key=rate_per_s))
     else:
         await world.execute_command(world.builder.set_limit(namespace, "slow", rate_limit=rate_per_s))
+
+
+async def fail_transfer(world: DeliveryWorld) -> None:
+    """Begin to transfer the leadership to a peer that never takes it."""
+    async with world.dispatcher.drained():
+        await asyncio.sleep(world.random.uniform(0, 0.1))
+
+
+async def inject_fault(world: DeliveryWorld, workers: Sequence[VirtualWorker]) -> None:
+    """Break a stream, fail a transfer of the leadership, or change the leader with or without a transfer."""
+    fault = world.random.choice(["broken stream", "failed transfer", "transfer", "failover"])
+    if fault == "broken stream":
+        await world.random.choice(workers).network.break_calls(silent_s=world.random.choice([0, 0.05]))
+    elif fault == "failed transfer":
+        await fail_transfer(world)
+    else:
+        if fault == "transfer":
+            await world.dispatcher.drain()
+        world.depose(from_snapshot=world.random.random() < 0.2)
+        for worker in workers:
+            await worker.network.break_calls()

@@ -1,10 +1,11 @@
-"""Tests that under random faults, no task is early, lost, completed twice or held by two consumers."""
+"""Tests that under random faults, no slot is lost, and no task is early, lost, done twice or held twice."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from structlog.testing import capture_logs
 from tests.samples import more_seeds
 from tests.server.delivery.world import LEASE_MS, Caller, DeliveryWorld, Worker, run
 from tests.tasks.audit import audit
+from tests.waiting import until
 from z4sql.server.delivery import jobs
 from z4sql.server.delivery.consumers.renewal import MAX_AUTO_RENEWAL_S
 from z4sql.server.delivery.leases import settlements
@@ -56,9 +58,10 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> Co
             counts["during_failover"] += await create_during_failover(world, created)
         await take_random_step(world, created, workers, worker_kind)
         assert not world.failures, world.failures[:3]
+    world.busy_share, world.log_delay_s = 0.0, (0.0, 0.02)
+    await check_slots(world, workers)
     for worker in workers:
         await worker.leave()
-    world.busy_share, world.log_delay_s = 0.0, (0.0, 0.02)
     for namespace in NAMESPACES:
         await world.configure(namespace, SettingsChange(paused=False))
     last = worker_kind(world, NAMESPACES, credit=1000, reliable=True)
@@ -68,6 +71,14 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> Co
     assert not audit(world.machine.store)
     assert not world.observed.settlements["ack", 1] or world.observed.settlements["ack", 0]
     return counts + Counter(total=world.leased_in_create)
+
+
+async def check_slots(world: DeliveryWorld, workers: list[Worker]) -> None:
+    """Stop leasing, and check that each worker's credit and leases add up to its size."""
+    for namespace in NAMESPACES:
+        await world.configure(namespace, SettingsChange(paused=True))
+    await until(lambda: not any(one.leasing or one.has_ready for one in world.dispatcher.consumers))
+    assert [worker.count_lost_slots() for worker in workers] == [0] * len(workers)
 
 
 async def create_during_failover(world: DeliveryWorld, created: dict[str, str]) -> int:
@@ -95,7 +106,7 @@ async def take_random_step(
 ) -> None:
     """Create or change tasks, start or stop a worker, or inject a fault."""
     random = world.random
-    match random.randrange(16):
+    match random.randrange(17):
         case 0 | 1 | 2 | 3 | 4 | 5:
             namespace = random.choice(NAMESPACES)
             for task_id in await world.create(
@@ -137,6 +148,13 @@ async def take_random_step(
             world.log_delay_s = (0.0, random.choice([0.02, 0.02, 2 * LEASE_MS / 1000]))
         case 14 if workers:
             random.choice(workers).lose_connection()
+        case 15:
+            # A transfer of the leadership fails while leases are in flight, and the same leader continues.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await until(lambda: any(one.leasing for one in world.dispatcher.consumers))
+            async with world.dispatcher.drained():
+                await asyncio.sleep(random.choice([0.0, 0.1]))
         case _:
             await asyncio.sleep(random.choice([0.001, 0.1, 2.0, 5.0]))
 

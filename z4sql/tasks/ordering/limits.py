@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from math import ceil
 from typing import Final, NamedTuple
 
 from z4sql.tasks.tables.namespaces import NamespaceSettings
@@ -106,6 +107,21 @@ class Limits(NamedTuple):
         # Counting from the planned start keeps the pace if the task starts a little early or late.
         start_us = self.next_start_us(next_start_us, stamp_us) or stamp_us
         return start_us + self.interval_us
+
+    def after_return_us(self, next_start_us: int, leased_us: int, stamp_us: int) -> int:
+        """Return the next start time after the lease from ``leased_us`` returns its token at ``stamp_us``."""
+        # An older token has been replaced, and another task may have started with the new one.
+        age_us = stamp_us - leased_us
+        ahead_us = self.next_start_us(next_start_us, stamp_us) - stamp_us
+        if ahead_us <= 0 or age_us >= self.interval_us - self.late_us:
+            return next_start_us
+
+        # The bucket gains one whole token. Without this lease, it might have been full and not refilled at
+        # all, so it gives up the fraction of a token that it has gained since.
+        missing_tokens = ceil(ahead_us / self.interval_us)
+        without_fraction_us = stamp_us + (missing_tokens - 1) * self.interval_us
+        without_refill_us = next_start_us - self.interval_us + age_us
+        return min(without_fraction_us, without_refill_us)
 
 
 NO_LIMITS: Final = Limits()

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from importlib import resources
 
 import pytest
 
 from tests.cli.runner import run_cli
 from tests.system.support.backups import restored
+from tests.system.support.clocked_server import ERRORS, ERRORS_FILE
 from tests.system.support.peers import FaultyCluster
 from tests.system.support.releases import ROOT, run_source, source_of, versions_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -106,3 +109,53 @@ def test_directory_and_backup_of_an_earlier_release_open_whole(tmp_path, release
                 assert [task.id for task in client.list("mail", metadata={"to": "ada"})] == [reminder_id]
                 with client.consume("due", limit=1) as deliveries:
                     assert [delivery.task.payload for delivery in deliveries] == [b"due"]
+
+
+def use_offset(peer, directory, hours):
+    """Give the peer time zone rules, newer than any real ones, in which Tokyo is `hours` ahead of UTC."""
+    rules = directory / f"rules {hours}"
+    (rules / "Asia").mkdir(parents=True)
+    (rules / "tzdata.zi").write_text("# version 9999a\n")
+    (rules / "Asia/Tokyo").write_bytes((resources.files("tzdata") / f"zoneinfo/Etc/GMT-{hours}").read_bytes())
+    peer.environment["PYTHONTZPATH"] = str(rules)
+
+
+def test_schedule_of_an_earlier_release_follows_new_time_zone_rules(tmp_path):
+    """The old peer's clock is two days slow, so the schedule has missed two runs when the new one starts."""
+    next_run = datetime.now(UTC).replace(minute=0, second=0, microsecond=0) + DAY / 2
+    hour = timedelta(hours=1)
+    clock = tmp_path / "clock"
+    clock.write_bytes(ERRORS.pack(-2 * DAY // timedelta(seconds=1) * 10**9, 0, 0, 0))
+
+    with FaultyCluster(tmp_path / "cluster", 1) as cluster:
+        (peer,) = cluster.members
+        program = peer.program
+        run_source(peer, source_of("0.10.0", tmp_path))
+        peer.environment[ERRORS_FILE] = str(clock)
+        peer.program = [sys.executable, "-m", "tests.system.support.clocked_server"]
+        use_offset(peer, tmp_path, 9)
+        cluster.form()
+        with connect(cluster) as client:
+            cron = f"0 {(next_run + 9 * hour).hour} * * *"
+            client.schedules.set("daily", cron=cron, time_zone="Asia/Tokyo", catch_up="all", overlap="all")
+
+        def restart(hours):
+            peer.stop()
+            use_offset(peer, tmp_path, hours)
+            cluster.revive()
+
+        # The stored time has no offset, and the difference of one hour is inferred.
+        run_source(peer, ROOT)
+        peer.program = program
+        restart(8)
+        wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
+        with connect(cluster) as client:
+            wait_for(lambda: len(list(client.list("daily"))) >= 2, "the missed runs")
+            times = [task.deliver_at for task in client.list("daily")]
+            assert times == [next_run + hour - 2 * DAY, next_run + hour - DAY]
+            client.schedules.set("daily", cron=cron, time_zone="Asia/Tokyo", catch_up="all", overlap="all")
+
+        # No inference would recognize a difference of three hours.
+        restart(5)
+        with connect(cluster) as client:
+            assert client.schedules.get("daily").next_times[0] == next_run + 4 * hour

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from itertools import pairwise
 from zoneinfo import ZoneInfo
 
 import pytest
 
+from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import calendar
 from z4sql.tasks.commands.calendar import Calendar
 from z4sql.tasks.commands.schedules import (
+    ScheduleCommands,
+    decode_timing,
+    encode_timing,
     find_due_occurrences,
     must_keep_next_time,
+    next_times,
     record_interruption,
     validate_plan,
 )
-from z4sql.tasks.tables.schedules import Schedule
+from z4sql.tasks.tables.schedules import Schedule, load_schedule, schedule_key
 from z4sql.times import to_epoch_us
 
 HOUR_US = 3_600_000_000
@@ -37,7 +42,7 @@ def run_days(
     resets: bool,
     start_us: int = START_US,
 ) -> list[int]:
-    """Return the times of three days' tasks, if the zone's rules change at ``change_us``.
+    """Return the times of three days' tasks without stored offsets, if the rules change at ``change_us``.
 
     Args:
         resets: Whether an application that is restarting sets the schedule again at every step.
@@ -97,6 +102,7 @@ def test_stored_time_is_kept_when_the_rules_are_unchanged(cron: str, zone: str) 
 
         for last_us, next_us in pairwise(runs_us[1:]):
             assert gapless.reinterpret(next_us, last_us) == next_us
+            assert times.apply_rules(next_us, times.find_offset_s(next_us)) == next_us
 
 
 @pytest.mark.parametrize(
@@ -131,3 +137,110 @@ def test_edited_expression_is_not_mistaken_for_a_change_of_the_rules() -> None:
 
     next_us = last_us + HOUR_US
     assert find_due_occurrences(Schedule("n", "s", after, next_us, last_us, 1), next_us).times == [next_us]
+
+
+class StoredSchedule:
+    """A schedule in a real state machine, whose leader has the time zone rules that the test chooses."""
+
+    def __init__(self, path, monkeypatch, rules, start_us, **fields):
+        self.rules = rules
+        monkeypatch.setattr(calendar, "load_zone", lambda _: self.rules)
+        self.local_runs = []
+        """The local time of each run, under the rules of the leader that created it."""
+
+        self._machine = opened(path, offset_us=0)
+        self._log = TaskLog(offset_us=0)
+        self._log.wall_us = start_us
+        self._commands = ScheduleCommands(self._log.builder)
+        self._plan = validate_plan(pb.Schedule(time_zone="Test", overlap="all", **fields), None, start_us)
+        self._log.execute_command(self._machine, self._commands.set("n", "s", self._plan))
+
+    def read(self):
+        return load_schedule(self._machine.store, schedule_key("n", "s"))
+
+    def run_until(self, end_us, *, resets=False):
+        """Let time pass. If it `resets`, an application sets the schedule again at every step."""
+        while self._log.wall_us < end_us:
+            self._log.wall_us += STEP_US
+            if resets:
+                keep_next = must_keep_next_time(self.read(), self._plan, self._log.wall_us)
+                command = self._commands.set("n", "s", self._plan, keep_next=keep_next)
+                self._log.execute_command(self._machine, command)
+
+            schedule = self.read()
+            if schedule.is_due(self._log.wall_us):
+                times, _ = find_due_occurrences(schedule, self._log.wall_us)
+                self.local_runs += [
+                    f"{datetime.fromtimestamp(at / 1e6, self.rules):%d %H:%M}" for at in times
+                ]
+                self._log.execute_command(self._machine, self._commands.create_due_tasks(schedule))
+        assert self.read().skipped["missed"] == 0
+
+
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize("resets", [False, True])
+@pytest.mark.parametrize("shift_minutes", [60, -60, 45, -180])
+@pytest.mark.parametrize(
+    ("cron", "catch_up", "local_times"),
+    [
+        ("0 9-11 * * *", "last", ["09:00", "10:00", "11:00"]),
+        ("0 9,10 * * *", "none", ["09:00", "10:00"]),
+        ("*/30 9 * * *", "all", ["09:00", "09:30"]),
+    ],
+)
+def test_stored_offset_runs_each_local_time_once_whenever_the_rules_change(
+    tmp_path, monkeypatch, cron, catch_up, local_times, shift_minutes, resets
+):
+    new_rules = timezone(timedelta(hours=-8, minutes=shift_minutes))
+    for hour in range(7, 13):
+        stored = StoredSchedule(
+            tmp_path / str(hour), monkeypatch, WEST, START_US, cron=cron, catch_up=catch_up
+        )
+        stored.run_until(START_US + hour * HOUR_US)
+        stored.rules = new_rules
+
+        # The API and SQL announce the run that follows.
+        announced = next_times(stored.read(), 1)
+        assert next_times(decode_timing(encode_timing(stored.read())), 1) == announced
+        assert f"{datetime.fromtimestamp(announced[0] / 1e6, new_rules):%H:%M}" in local_times
+
+        stored.run_until(START_US + 2 * DAY_US, resets=resets)
+        assert stored.local_runs == [f"{day} {time}" for day in (10, 11) for time in local_times], hour
+
+
+@pytest.mark.parametrize(
+    ("old_rules", "new_rules", "expected"),
+    [
+        (ZoneInfo("America/Los_Angeles"), WEST, "14 02:30"),
+        (WEST, ZoneInfo("America/Los_Angeles"), "14 03:00"),
+    ],
+    ids=["canceled", "introduced"],
+)
+def test_run_in_a_skipped_hour_survives_new_rules(tmp_path, monkeypatch, old_rules, new_rules, expected):
+    """Los Angeles skips from 02:00 to 03:00 on this day."""
+    start_us = to_epoch_us(datetime(2027, 3, 14, 8, tzinfo=UTC))
+    stored = StoredSchedule(tmp_path / "state", monkeypatch, old_rules, start_us, cron="30 2 * * *")
+    stored.rules = new_rules
+    stored.run_until(start_us + DAY_US // 2)
+    assert stored.local_runs == [expected]
+
+
+@pytest.mark.parametrize("rules", [(EAST, WEST), (WEST, EAST)], ids=["later", "earlier"])
+@pytest.mark.parametrize("fields", [{"cron": "*/15 * * * *"}, {"every_ms": STEP_US // 1_000}], ids=str)
+def test_steady_schedule_keeps_its_pace_under_new_rules(tmp_path, monkeypatch, rules, fields):
+    stored = StoredSchedule(tmp_path / "state", monkeypatch, rules[0], START_US, **fields)
+    stored.run_until(START_US + HOUR_US)
+    stored.rules = rules[1]
+    stored.run_until(START_US + 4 * HOUR_US)
+    assert len(stored.local_runs) == 16
+
+
+@pytest.mark.parametrize("rules", [(EAST, WEST), (WEST, EAST)], ids=["later", "earlier"])
+@pytest.mark.parametrize(
+    "fields", [{"cron": "0 * 11 * *"}, {"every_ms": HOUR_US // 1_000, "first_day": "2027-01-11"}], ids=str
+)
+def test_hourly_schedule_begins_at_midnight_under_new_rules(tmp_path, monkeypatch, rules, fields):
+    stored = StoredSchedule(tmp_path / "state", monkeypatch, rules[0], START_US, **fields)
+    stored.rules = rules[1]
+    stored.run_until(START_US + DAY_US + 3 * HOUR_US)
+    assert stored.local_runs[:3] == ["11 00:00", "11 01:00", "11 02:00"]

@@ -34,6 +34,8 @@ _RULE_SHIFTS_US: Final = tuple(minutes * 60_000_000 for minutes in (-60, 60, -30
 
 If a time is between two runs, the earlier one comes first, because a repeated run is safer than a lost one.
 """
+_SECOND_US: Final = 1_000_000
+_HOUR_US: Final = 3_600 * _SECOND_US
 _FIELDS: Final = "minute, hour, day of the month, month, day of the week"
 _NAMED: Final = {
     "@hourly": "0 * * * *",
@@ -102,11 +104,55 @@ class Calendar:
         """Return whether ``at_us`` is one of the schedule's run times."""
         return self.after(at_us - 1) == at_us
 
-    def reinterpret(self, next_us: int, last_us: int | None) -> int:
-        """Return the run time for which a schedule's stored next time stands.
+    def find_offset_s(self, run_us: int) -> int | None:
+        """Return the UTC offset on which the run time ``run_us`` depends, or None if no rules can move it."""
+        if self._zone is UTC:
+            return None
+        if self._every_us:
+            # Intervals count from the start of the first day, if there is one.
+            return 0 if self._first_us is None else self._read_offset_s(self._first_us)
 
-        That is the stored time itself, unless a leader has computed it with other time zone rules. The UTC
-        offset that it used is not stored, so this method infers the difference from both stored times.
+        # A run at a change of the clock can stand for a skipped time, which only the earlier offset shows.
+        return self._read_offset_s(run_us - 1)
+
+    def apply_rules(self, next_us: int, offset_s: int) -> int:
+        """Return the time under this peer's rules of a run that was computed with the offset ``offset_s``."""
+        shift_us = (offset_s - (self.find_offset_s(next_us) or 0)) * _SECOND_US
+        if self._cron is None:
+            return next_us + shift_us
+
+        is_valid = self.has_run_at(next_us)
+        if is_valid and not shift_us:
+            return next_us
+
+        # The run keeps its local time. If the rules leave no such run, the stored time is better than none.
+        run_us = self._find_first_run_from(next_us + offset_s * _SECOND_US) or next_us
+
+        # An expression that is firing in every hour keeps its pace instead, as when the clocks change.
+        is_steady = len(self._cron.hours) == 24 and self.has_run_at(run_us - _HOUR_US)
+        return next_us if is_valid and is_steady else run_us
+
+    def _find_first_run_from(self, local_us: int) -> int | None:
+        """Return the first run whose local time is at least ``local_us``, which counts from a local epoch."""
+        # A skipped or repeated local time has two readings, so start at the earlier one.
+        local = to_datetime(local_us).replace(tzinfo=self._zone)
+        start_us = min(to_epoch_us(local), to_epoch_us(local.replace(fold=1)))
+
+        run_us = self.after(start_us - 1)
+        while run_us is not None and run_us + self._read_offset_s(run_us) * _SECOND_US < local_us:
+            run_us = self.after(run_us)
+        return run_us
+
+    def _read_offset_s(self, at_us: int) -> int:
+        offset = to_datetime(at_us).astimezone(self._zone).utcoffset()
+        assert offset is not None
+        return round(offset.total_seconds())
+
+    def reinterpret(self, next_us: int, last_us: int | None) -> int:
+        """Return the run time for which a schedule's stored next time stands, if it has no UTC offset.
+
+        That is the stored time itself, unless a leader has computed it with other time zone rules. Cluster
+        version 9 stores no offset, so this method infers the difference from both stored times.
 
         Args:
             next_us: The stored time of the next run.

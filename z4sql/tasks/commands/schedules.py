@@ -20,6 +20,7 @@ from z4sql.tasks.formats.record import metadata_json
 from z4sql.tasks.tables.quotas import Quota, find_violation
 from z4sql.tasks.tables.schedules import NO_RUN, Schedule
 from z4sql.times import format_duration, to_datetime
+from z4sql.versions import UTC_OFFSETS_SINCE
 
 MAX_NAME_BYTES: Final = 200
 MIN_EVERY_MS: Final = 1_000
@@ -166,6 +167,14 @@ def _complete_policies(plan: pb.Schedule) -> None:
         )
 
 
+def _find_next_run_us(schedule: Schedule, calendar: Calendar) -> int:
+    """Return the time of a schedule's next run under this peer's time zone rules."""
+    assert schedule.next_us is not None
+    if schedule.next_offset_s is None:
+        return calendar.reinterpret(schedule.next_us, schedule.last_us)
+    return calendar.apply_rules(schedule.next_us, schedule.next_offset_s)
+
+
 def must_keep_next_time(schedule: Schedule, plan: pb.Schedule, wall_us: int) -> bool:
     """Return whether storing ``plan`` again must leave the next time of ``schedule`` as it is.
 
@@ -177,10 +186,13 @@ def must_keep_next_time(schedule: Schedule, plan: pb.Schedule, wall_us: int) -> 
     if schedule.is_due(wall_us):
         return True
 
-    # The stored time is replaced only by that of the same run, or if the rules have not changed.
+    # The stored time is replaced only by that of the same run. Without an offset, it is also replaced if the
+    # rules appear not to have changed.
     calendar = Calendar(plan)
-    run_us = calendar.reinterpret(schedule.next_us, schedule.last_us)
-    return run_us != schedule.next_us and run_us != calendar.after(wall_us)
+    run_us = _find_next_run_us(schedule, calendar)
+    if schedule.next_offset_s is None and run_us == schedule.next_us:
+        return False
+    return run_us != calendar.after(wall_us)
 
 
 class DueOccurrences(NamedTuple):
@@ -218,7 +230,7 @@ def find_due_occurrences(
         return DueOccurrences((), min(due_us, upcoming_us))
 
     # If the time zone rules have changed, the run is earlier or later than its stored time.
-    run_us = calendar.reinterpret(due_us, schedule.last_us)
+    run_us = _find_next_run_us(schedule, calendar)
     if run_us > wall_us:
         return DueOccurrences((), run_us)
 
@@ -291,6 +303,7 @@ class ScheduleCommands:
             if wall_us is None:
                 wall_us = self.wall_us()
             command.next_us = calendar.after(wall_us) or NO_RUN
+            self._add_offset(command, calendar)
 
         command.plan = plan.SerializeToString()
         return self._encode(command)
@@ -309,6 +322,14 @@ class ScheduleCommands:
             namespace=schedule.namespace, name=schedule.name, plan=plan.SerializeToString()
         )
         return self._encode(command)
+
+    def _add_offset(self, command: pb.SetSchedule | pb.Occurrence, calendar: Calendar) -> None:
+        """Add the UTC offset of the next time to ``command``, so that no leader has to infer it."""
+        if command.next_us == NO_RUN or self._builder.cluster_version() < UTC_OFFSETS_SINCE:
+            return
+        offset_s = calendar.find_offset_s(command.next_us)
+        if offset_s is not None:
+            command.next_offset_s = offset_s
 
     def _encode(self, command: pb.SetSchedule) -> bytes:
         return self._builder.encode(pb.Command(set_schedule=command))
@@ -345,11 +366,18 @@ class ScheduleCommands:
             next_us=next_us or NO_RUN,
             last_us=times[-1] if times else NO_RUN,
         )
+
+        # A next time that stays was not computed with this peer's rules.
+        calendar = Calendar(schedule.plan)
+        if next_us != schedule.next_us:
+            self._add_offset(occurrence, calendar)
+        elif schedule.next_offset_s is not None:
+            occurrence.next_offset_s = schedule.next_offset_s
+
         if schedule.is_due(wall_us):
             # The runs before the first one that creates a task were missed.
             before_us = times[0] if times else wall_us + 1
-            calendar = Calendar(schedule.plan)
-            first_us = calendar.reinterpret(occurrence.due_us, schedule.last_us)
+            first_us = _find_next_run_us(schedule, calendar)
             occurrence.missed = calendar.count(first_us, before_us)
 
         tasks = [_build_task(schedule.namespace, schedule.name, schedule.plan, at_us) for at_us in times]
@@ -442,7 +470,7 @@ def next_times(schedule: Schedule, count: int) -> list[int]:
     except InvalidTask:
         return [schedule.next_us]
 
-    times = [calendar.reinterpret(schedule.next_us, schedule.last_us)]
+    times = [_find_next_run_us(schedule, calendar)]
     while len(times) < count:
         next_us = calendar.after(times[-1])
         if next_us is None:
@@ -455,15 +483,17 @@ def encode_timing(schedule: Schedule) -> str:
     """Return the fields that determine the upcoming run times of a schedule, for `decode_timing`."""
     plan = pb.Schedule(**{name: getattr(schedule.plan, name) for name in _TIMES})
     plan.anchor_us = schedule.plan.anchor_us if plan.every_ms else 0
-    return f"{schedule.next_us or NO_RUN} {plan.SerializeToString().hex()}"
+    offset_text = "" if schedule.next_offset_s is None else str(schedule.next_offset_s)
+    return f"{schedule.next_us or NO_RUN} {offset_text} {plan.SerializeToString().hex()}"
 
 
 def decode_timing(text: str) -> Schedule:
     """Return an unnamed schedule with the upcoming run times of the one that `encode_timing` received."""
-    next_text, plan_hex = text.split(" ")
+    next_text, offset_text, plan_hex = text.split(" ")
     plan = pb.Schedule.FromString(bytes.fromhex(plan_hex))
     next_us = int(next_text) or None
-    return Schedule("", "", plan, next_us, None, 0)
+    offset_s = int(offset_text) if offset_text else None
+    return Schedule("", "", plan, next_us, None, 0, next_offset_s=offset_s)
 
 
 def format_next_times(schedule: Schedule, count: int) -> list[str]:

@@ -52,6 +52,8 @@ _MAX_OUTCOMES: Final = 10
 """The number of recent entries that a schedule's history keeps. It must be the same on all replicas."""
 _STATE: Final = struct.Struct("<qqQ")
 """The binary layout of a schedule's progress: next run time, last run time and number of tasks created."""
+_OFFSET: Final = struct.Struct("<i")
+"""The value of a schedule's entry in the index by next run time, unless it is empty: `next_offset_s`."""
 NO_RUN: Final = 0
 
 
@@ -73,6 +75,8 @@ class Schedule:
     """The number of tasks that the schedule has created."""
     history: pb.ScheduleHistory = field(default_factory=pb.ScheduleHistory)
     """The counts of skipped runs and the outcomes of recent runs."""
+    next_offset_s: int | None = None
+    """The UTC offset with which ``next_us`` was computed, or None in UTC or if version 9 has stored it."""
 
     @property
     def skipped(self) -> dict[str, int]:
@@ -198,7 +202,15 @@ def _decode(store: Store | StoreSnapshot, key: bytes, value: bytes) -> Schedule:
     plan = pb.Schedule.FromString(value[_STATE.size :])
     history = pb.ScheduleHistory.FromString(store.get(_history_key(key)) or b"")
     namespace, name = schedule_names(key)
-    return Schedule(namespace, name, plan, next_us or None, last_us or None, count, history)
+
+    offset_s = None
+    if plan.time_zone and (encoded := store.get(_occurrence_key(key, next_us))):
+        (offset_s,) = _OFFSET.unpack(encoded)
+    return Schedule(namespace, name, plan, next_us or None, last_us or None, count, history, offset_s)
+
+
+def _encode_offset(command: pb.SetSchedule | pb.Occurrence) -> bytes:
+    return _OFFSET.pack(command.next_offset_s) if command.HasField("next_offset_s") else b""
 
 
 def _list_plan_fields(encoded: bytes) -> dict[str, object]:
@@ -249,13 +261,15 @@ class ScheduleTable:
             return
 
         # An update keeps the schedule's progress.
-        if previous is None:
-            next_us, last_us, count = command.next_us, 0, 0
-        else:
-            next_us, last_us, count = _STATE.unpack_from(previous)
-            if not command.keep_next:
-                next_us = command.next_us
-        self._put(key, previous, _STATE.pack(next_us, last_us, count) + command.plan)
+        if previous is not None and command.keep_next:
+            self._store_value(key, previous, previous[: _STATE.size] + command.plan)
+            return
+
+        last_us, count = 0, 0
+        if previous is not None:
+            _, last_us, count = _STATE.unpack_from(previous)
+        state = _STATE.pack(command.next_us, last_us, count)
+        self._put(key, previous, state + command.plan, _encode_offset(command))
 
     def _record_change(self, command: pb.SetSchedule, previous: bytes | None) -> None:
         """Add the difference between a stored schedule and ``command`` to the history."""
@@ -310,7 +324,7 @@ class ScheduleTable:
 
         _, last_us, count = _STATE.unpack_from(previous)
         state = _STATE.pack(occurrence.next_us, occurrence.last_us or last_us, count + created)
-        self._put(key, previous, state + previous[_STATE.size :])
+        self._put(key, previous, state + previous[_STATE.size :], _encode_offset(occurrence))
 
     def record(self, occurrence: pb.Occurrence, outcomes: Sequence[pb.ScheduleHistory.Outcome]) -> None:
         """Add ``outcomes``, which are ordered oldest first, to the run history of a schedule.
@@ -361,18 +375,24 @@ class ScheduleTable:
     def _read(self, key: bytes) -> bytes | None:
         return self._unwritten[key] if key in self._unwritten else self._store.get(key)
 
-    def _put(self, key: bytes, previous: bytes | None, value: bytes | None) -> None:
-        """Replace a schedule's value ``previous``, and update its quotas and its index entry.
-
-        A ``value`` of None deletes the schedule and its run history.
-        """
-        if self._quotas.limits_records(namespace_of_key(key)):
-            added_records = count_schedule_records(value) - count_schedule_records(previous)
-            self._quotas.count_records(key, added_records)
+    def _put(self, key: bytes, previous: bytes | None, value: bytes | None, offset: bytes = b"") -> None:
+        """Replace a schedule's value ``previous`` and its index entry, which holds the encoded ``offset``."""
+        self._store_value(key, previous, value)
 
         previous_us = NO_RUN if previous is None else _read_next_us(previous)
         if previous_us != NO_RUN:
             self._batch.delete(_occurrence_key(key, previous_us))
+
+        next_us = NO_RUN if value is None else _read_next_us(value)
+        if next_us != NO_RUN:
+            self._batch.put(_occurrence_key(key, next_us), offset)
+            self._effects.run_times_us.append(next_us)
+
+    def _store_value(self, key: bytes, previous: bytes | None, value: bytes | None) -> None:
+        """Replace a schedule's value, and update its quotas. None deletes it and its run history."""
+        if self._quotas.limits_records(namespace_of_key(key)):
+            added_records = count_schedule_records(value) - count_schedule_records(previous)
+            self._quotas.count_records(key, added_records)
 
         if value is None:
             self._batch.delete(key)
@@ -380,8 +400,4 @@ class ScheduleTable:
             self._unwritten[_history_key(key)] = None
         else:
             self._batch.put(key, value)
-            next_us = _read_next_us(value)
-            if next_us != NO_RUN:
-                self._batch.put(_occurrence_key(key, next_us), b"")
-                self._effects.run_times_us.append(next_us)
         self._unwritten[key] = value

@@ -25,7 +25,7 @@ _TIMING_FIELDS: Final = frozenset(
 
 def include_past_edits(schedule: Schedule, reader: TaskReader) -> Schedule:
     """Return ``schedule``, or a copy whose plan records an edit of its times since its last run."""
-    if schedule.next_us is None or schedule.last_us is None:
+    if schedule.next_us is None or schedule.last_us is None or schedule.next_offset_s is not None:
         return schedule
 
     # The history is read only in the rare case that it can change the result.

@@ -17,13 +17,14 @@ from typing import Any
 import billiard
 from celery import VERSION, Celery, group, shared_task
 from celery.backends.cache import CacheBackend
-from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
+from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.result import AsyncResult
 from celery.worker.control import inspect_command
 from celery.worker.request import Request
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
+from tests.contrib.celery import programs  # noqa: F401 - It registers its tasks.
 from tests.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -204,22 +205,6 @@ def flaky(self: Any, failures: int, retry_options: dict[str, Any] | None = None,
         self.retry(exc=ConnectionError("the gateway is down"), **{"countdown": 0} | (retry_options or {}))
     info = self.request.delivery_info
     return [self.request.retries, info["routing_key"], bool(info["redelivered"])]
-
-
-@shared_task(name="retry_each", bind=True, throws=(ConnectionError,))
-def retry_each(self: Any, path: str, items: list[str], style: str = "") -> None:
-    """Record `items`, or retry each of them separately in the way that `style` names."""
-    for item in items:
-        options = {"args": [path, [item]], "kwargs": {}, "countdown": 0.5}
-        if style == "continue":
-            self.retry(throw=False, **options)
-        elif style == "catch":
-            with suppress(Retry):
-                self.retry(**options)
-        elif style == "expected":
-            self.retry(exc=ConnectionError(), **options)
-        else:
-            record(path, item)
 
 
 @inspect_command()

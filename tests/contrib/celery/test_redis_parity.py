@@ -22,6 +22,7 @@ from celery.result import AsyncResult, GroupResult
 
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import add, echo, fail, read_lines, total
+from tests.contrib.celery.programs import Call, run_early, run_late
 from tests.documents.pages import DOCS, Page
 from tests.servers import run_redis
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -58,18 +59,32 @@ def retries(app: Celery, path: Path) -> Any:
     return [get(result) for result in [tasks.flaky.delay(*variant) for variant in variants]]
 
 
-@expect(list("abcdef"))
+def build_call(name: str, *steps: list[Any]) -> Call:
+    return {"name": name, "steps": steps}
+
+
+@expect(["a", "b", "c", "d", "e", "f", "first", "second"])
 def several_retries_of_one_attempt(app: Celery, path: Path) -> Any:
-    tasks.retry_each.delay(str(path), list("abc"), style="continue")
-    tasks.retry_each.delay(str(path), list("def"), style="catch")
-    return sorted(wait_for_lines(path, 6))
+    for name, style, items in (("first", "continue", "abc"), ("second", "catch", "def")):
+        run_early.delay(
+            str(path.parent), build_call(name, *([style, build_call(item), 0.5] for item in items))
+        )
+    return sorted(wait_for_lines(path.with_name("runs"), 8))
 
 
-@expect(["retried", "waiting"])
+@expect(["failing", "retried", "waiting"])
 def retry_with_the_id_of_a_waiting_task(app: Celery, path: Path) -> Any:
-    waiting = tasks.retry_each.apply_async((str(path), ["waiting"]), countdown=2)
-    tasks.retry_each.apply_async((str(path), ["retried"], "expected"), task_id=waiting.id)
-    return sorted(wait_for_lines(path, 2))
+    waiting = run_early.apply_async((str(path.parent), build_call("waiting")), countdown=2)
+    failing = build_call("failing", ["expected", build_call("retried"), 0.5])
+    run_early.apply_async((str(path.parent), failing), task_id=waiting.id)
+    return sorted(wait_for_lines(path.with_name("runs"), 3))
+
+
+@expect(["requeued", "requeued", "retried"])
+def requeue_after_a_caught_retry(app: Celery, path: Path) -> Any:
+    call = build_call("requeued", ["catch", build_call("retried"), 0.5], ["requeue"])
+    run_late.apply_async((str(path.parent), call), countdown=0.1)
+    return sorted(wait_for_lines(path.with_name("runs"), 3))
 
 
 @expect(["FAILURE ConnectionError", "FAILURE ValueError"])

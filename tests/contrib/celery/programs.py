@@ -1,0 +1,127 @@
+"""Generates programs of Celery calls, and runs them on a worker. The tests compare which calls have run.
+
+A call is a dictionary with a ``name`` and ``steps``. A step is one of these lists:
+
+- ``[STYLE, CALL, COUNTDOWN_S]`` sends another call with the ID of the running one. See `STYLES`.
+- ``["crash"]`` kills the process, and ``["requeue"]`` rejects the message. The call stops there the first
+  time, and starts there if it is delivered again, so it never repeats an earlier step.
+- ``["fail"]`` raises an error. ``["sleep", SECONDS]`` waits, and ``["await", PATH]`` waits for a file.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from celery import Celery, shared_task
+from celery.exceptions import Reject, Retry
+
+from tests.waiting import wait_for
+
+Call = dict[str, Any]
+
+STYLES = {
+    "raise": "A retry that ends the attempt",
+    "expected": "The same, after an error that the task lists in `throws`",
+    "catch": "A retry whose exception the task catches",
+    "continue": "A retry with `throw=False`",
+    "send": "A new message with the same ID",
+}
+_COUNTDOWNS_S = (0, 0, 0.3, 2)
+
+
+def generate_call(random: Random, names: Iterator[str], depth: int) -> Call:
+    """Return a call that leads to further calls, up to `depth` levels deep."""
+    name = next(names)
+    steps: list[list[Any]] = []
+    for _ in range(random.randint(0, 3) if depth else 0):
+        style = random.choice(["catch", "catch", "continue", "send"])
+        steps.append([style, generate_call(random, names, depth - 1), random.choice(_COUNTDOWNS_S)])
+
+    if interruption := random.choice([None, None, None, None, ["crash"], ["requeue"], ["sleep", 0.4]]):
+        steps.insert(random.randint(0, len(steps)), interruption)
+
+    ending = random.choice(["raise", "raise", "expected", "fail", "return"])
+    if ending == "fail":
+        steps.append([ending])
+    elif ending != "return" and depth:
+        steps.append([ending, generate_call(random, names, depth - 1), random.choice(_COUNTDOWNS_S)])
+    return {"name": name, "steps": steps}
+
+
+def send_programs(app: Celery, directory: Path, seed: int, program_count: int) -> None:
+    """Send generated programs, many of which share their task ID."""
+    random = Random(seed)
+    names = map(str, count())
+    for _ in range(program_count):
+        app.send_task(
+            random.choice([run_early.name, run_late.name]),
+            (str(directory), generate_call(random, names, depth=2)),
+            task_id=f"shared-{random.randrange(program_count // 2)}",
+            countdown=random.choice(_COUNTDOWNS_S),
+        )
+
+
+def list_runs(directory: Path) -> list[str]:
+    """Return the name of a call for each time that it has started."""
+    path = directory / "runs"
+    return sorted(path.read_text().split()) if path.exists() else []
+
+
+def _run(task: Any, directory: str, call: Call) -> None:
+    with open(Path(directory, "runs"), "a") as file:
+        file.write(f"{call['name']}\n")
+
+    checkpoint = Path(directory, f"checkpoint-{call['name']}")
+    start = int(checkpoint.read_text()) if checkpoint.exists() else 0
+    for position, (kind, *arguments) in enumerate(call["steps"][start:], start):
+        if kind in STYLES:
+            _send(task, directory, kind, *arguments)
+        elif kind == "sleep":
+            time.sleep(*arguments)
+        elif kind == "await":
+            wait_for(Path(*arguments).exists)
+        elif kind == "fail":
+            raise KeyError(call["name"])
+        else:
+            checkpoint.write_text(str(position + 1))
+            if kind == "requeue":
+                raise Reject(requeue=True)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _send(task: Any, directory: str, style: str, call: Call, countdown_s: float) -> None:
+    options = {"args": (directory, call), "countdown": countdown_s}
+    if style == "send":
+        task.apply_async(task_id=task.request.id, **options)
+    elif style == "continue":
+        task.retry(throw=False, **options)
+    elif style == "catch":
+        with suppress(Retry):
+            task.retry(**options)
+    else:
+        task.retry(exc=TimeoutError() if style == "expected" else ConnectionError(), **options)
+
+
+@shared_task(name="run_early", bind=True, max_retries=None, throws=(TimeoutError,))
+def run_early(self: Any, directory: str, call: Call) -> None:
+    _run(self, directory, call)
+
+
+@shared_task(
+    name="run_late",
+    bind=True,
+    max_retries=None,
+    throws=(TimeoutError,),
+    acks_late=True,
+    reject_on_worker_lost=True,
+)
+def run_late(self: Any, directory: str, call: Call) -> None:
+    _run(self, directory, call)

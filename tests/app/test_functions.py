@@ -100,6 +100,20 @@ def test_using_offers_every_option_of_create() -> None:
     }
 
 
+def test_calling_the_result_of_using_raises_instead_of_running_the_function() -> None:
+    calls = []
+
+    @App("shop").task
+    def remind(email: str) -> None:
+        calls.append(email)
+
+    for configured in (remind.using(delay=60), remind.using(), remind.using(priority=1).using()):
+        with pytest.raises(TypeError, match=r"\.enqueue\("):
+            configured("later")
+    remind("now")
+    assert calls == ["now"]
+
+
 def test_capture_records_and_runs_tasks_without_a_server() -> None:
     events = []
 

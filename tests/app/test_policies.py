@@ -73,14 +73,14 @@ def test_old_workers_do_not_undo_a_deploy_but_take_over_after_a_rollback(
 
     expire(client, old)
     new.reconcile()
-    assert list_crons(client) == {"report": OTHER_CRON, "added": CRON, "by hand": CRON}
+    assert list_crons(client) == {"report": OTHER_CRON, "added": CRON, "removed": CRON, "by hand": CRON}
     assert client.namespaces.get("a.report").rate_limit is None
 
     old = start(**old_code)
     assert client.namespaces.get("a.report").max_attempts == 4
     expire(client, new)
     old.reconcile()
-    assert list_crons(client) == {"report": CRON, "removed": CRON, "by hand": CRON}
+    assert list_crons(client) == {"report": CRON, "added": CRON, "removed": CRON, "by hand": CRON}
     assert client.namespaces.get("a.report").max_attempts == 3
     assert client.schedules.get("a.report").paused
 
@@ -99,18 +99,14 @@ def test_workers_with_separate_functions_never_change_each_others_options(
     assert [client.namespaces.get(name).max_attempts for name in ("a.charge", "a.resize")] == [1, 7]
 
 
-def test_schedule_stays_while_its_function_is_served_or_its_worker_restarts(
-    client: Client, start: Start
-) -> None:
-    complete = start(collect={"cron": CRON}, resize={})
-    partial = start(resize={})
-    complete.stop()
-    partial.reconcile()
-    assert list_crons(client)
-    expire(client, complete)
-    with client.consume("a.collect"):  # This is a worker with --no-apply-policies.
-        partial.reconcile()
-        assert list_crons(client)
+def test_worker_never_deletes_the_schedule_of_a_function_that_it_lacks(client: Client, start: Start) -> None:
+    """Both workers have a function in common, and the one with the schedule is scaled to zero."""
+    billing = start(collect={"cron": CRON}, notify={})
+    mail = start(notify={})
+    expire(client, billing)
+    for force in (False, True):
+        mail.reconcile(force=force)
+        assert list_crons(client) == {"collect": CRON}
 
 
 def test_nothing_is_removed_right_after_an_outage(client: Client, start: Start) -> None:
@@ -222,7 +218,7 @@ def test_workers_of_the_previous_release_neither_lose_nor_undo_options(
         assert client.namespaces.get("a.job").attempt_timeout == timedelta(seconds=2)
     expire(client, old, other)
     new.reconcile()
-    assert list_crons(client).keys() == {"added"}
+    assert list_crons(client).keys() == {"gone", "added"}
     expire(client, new)
     old.reconcile()
     assert client.namespaces.get("a.job").attempt_timeout == timedelta(seconds=1)

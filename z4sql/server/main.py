@@ -49,9 +49,6 @@ def run(
     configure_logging(debug=settings.debug_logging_enabled)
     for variable, suggestion in unknown_variables(os.environ).items():
         _log.warning("unknown_environment_variable", variable=variable, suggestion=suggestion or None)
-    if sys.platform == "darwin":
-        # Only F_FULLFSYNC flushes the drive's cache there, and the RocksDB of rocksdict does not use it.
-        _log.warning("writes_not_durable", reason="on macOS, a power failure can lose acknowledged writes")
 
     tune_memory(middle_generation_threshold=3)
     raise_open_file_limit()

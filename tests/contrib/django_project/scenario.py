@@ -100,6 +100,22 @@ def check_naive_times():
         client.delete("django.default", stored.id)
 
 
+def check_long_queue_names():
+    """Django requires an ID to have fewer than 64 characters. An empty QUEUES allows every queue."""
+    backend = task_backends["default"]
+    names = ["q" * length for length in (30, 31, 36, 200)] + ["q" * 35 + "ü"]
+    for queues in (set(names), set()):
+        with patch.object(backend, "queues", queues):
+            for name in names:
+                result = jobs.add.using(queue_name=name).enqueue(0)
+                assert len(result.id) < 64, result.id
+
+                loaded = backend.get_result(result.id)
+                assert (loaded.id, loaded.task.queue_name) == (result.id, name)
+                backend.client.namespaces.delete(f"django.{name}")
+                assert not exists(result.id)
+
+
 def check_failures():
     recovered, failed = jobs.fail.enqueue(1), jobs.fail.enqueue(9)
     assert finish(recovered).return_value == 2
@@ -284,6 +300,7 @@ with subprocess.Popen(
         check_priorities(*waiting)
         check_results()
         check_naive_times()
+        check_long_queue_names()
         check_failures()
         check_transactions()
         check_several_databases()

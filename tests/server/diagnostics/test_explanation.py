@@ -242,6 +242,7 @@ def test_conclusion_promises_no_retry_that_may_not_happen(changes: dict[str, Any
         ({}, True),
         ({"namespace": "shop-default"}, True),
         ({"namespace": "default"}, True),
+        ({"namespace": "django." + "q" * 40, "unique_key": f"{'0' * 32}:{'q' * 13}~{'0' * 16}"}, True),
         ({"unique_key": ""}, False),
         ({"unique_key": "order-7:default"}, False),
         ({"namespace": "emails"}, False),

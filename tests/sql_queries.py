@@ -34,7 +34,8 @@ def query(port: int, sql: str, *arguments: object) -> list[Row]:
 def query_replica(
     port: int, sql: str, *arguments: object, user: str = "root", password: str = ""
 ) -> list[Row]:
-    """Return the rows of a query with the default consistency, which needs no leader and may miss writes."""
+    """Return the rows of a ``local`` query, which needs no leader and may miss writes."""
     with connect(port, user, password) as connection, connection.cursor() as cursor:
+        cursor.execute("SET z4_consistency = 'local'")
         cursor.execute(sql, arguments or None)
         return list(cursor.fetchall())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -41,6 +42,9 @@ class FeedingPeer:
 
     async def checkpoint(self, path: Path, *, verify: bool) -> Index:
         return self.machine.checkpoint(path)
+
+    def recent_until_s(self) -> float:
+        return time.monotonic() + HANG_TIMEOUT_S
 
     def since_contact_ms(self) -> int:
         return 0

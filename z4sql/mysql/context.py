@@ -18,11 +18,13 @@ from z4sql.mysql.values.types import Collation, TableDefinition
 class Consistency(Enum):
     """The read consistency level of a query.
 
-    ``LOCAL`` reads the SQL replica, which may be stale. ``LINEARIZABLE`` first waits until the replica
-    includes every write that was committed before the query started.
+    ``LOCAL`` reads the SQL replica, which may be stale. ``RECENT`` first waits until the replica is known to
+    have been current a few seconds ago. ``LINEARIZABLE`` first waits until the replica includes every write
+    that was committed before the query started.
     """
 
     LOCAL = "local"
+    RECENT = "recent"
     LINEARIZABLE = "linearizable"
 
 
@@ -114,7 +116,7 @@ class StatementContext:
     found_rows: int = 0
     row_count: int = -1
     limits: ResourceLimits = ResourceLimits()
-    consistency: Consistency = Consistency.LOCAL
+    consistency: Consistency = Consistency.RECENT
     grant: Grant = EVERYTHING
     """The user's permissions, which determine the rows that are visible."""
     position: ReplicaPosition = NO_REPLICA

@@ -39,7 +39,7 @@ async def test_statement_context_has_expected_defaults() -> None:
     context = await context_after()
     assert context.limits.select_limit is None
     assert context.limits.execution_time_ms == 30_000
-    assert context.consistency is Consistency.LOCAL
+    assert context.consistency is Consistency.RECENT
     assert context.variable is not None and context.variable("version") == "9.7.4-z4"
     assert context.database == "z4"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import fields
 from types import SimpleNamespace
@@ -18,11 +19,12 @@ def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> 
     """Return a `ServiceContext` for testing a service without a peer.
 
     `components` sets fields of the context. By default, the context reads tasks through `reader`, its clock
-    always returns `now_us`, and its disk space check always passes. All other fields are None.
+    always returns `now_us`, and its checks of disk space and lag pass. All other fields are None.
     """
     offset_us = reader.clock().offset_us if isinstance(reader, TaskReader) else 0
     defaults: dict[str, Any] = dict.fromkeys(field.name for field in fields(ServiceContext)) | {
         "state": SimpleNamespace(reader=lambda: reader, store=lambda: None, offset_us=lambda: offset_us),
+        "recency": SimpleNamespace(is_recent=True, lag_ms=0, require=lambda _context: asyncio.sleep(0)),
         "bulk_turns": BulkTurns(),
         "clock": SimpleNamespace(wall_us=lambda: now_us),
         "reports": SimpleNamespace(check_disk_space=lambda *_, **__: None),

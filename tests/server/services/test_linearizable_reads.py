@@ -101,11 +101,15 @@ def test_linearizable_read_on_a_follower_sees_the_latest_write(
 
 def test_local_read_in_a_test_cluster_is_stale_after_every_write(client: Client) -> None:
     """The first write follows a quiet period, and the others follow a batch that was just applied."""
-    for _ in range(3):
+    delays_s = []
+    for _ in range(4):
         started_s = time.monotonic()
         task_id = client.create("lagging")
         wait_for(lambda task_id=task_id: task_id in [task.id for task in client.list("lagging")])
-        assert time.monotonic() - started_s >= LAG_US / 1e6
+        delays_s.append(time.monotonic() - started_s)
+
+    # The follower also catches up whenever it confirms that it is recent, which it does every 30 s.
+    assert sum(delay_s < LAG_US / 1e6 for delay_s in delays_s) <= 1
 
 
 def test_quota_can_be_deleted_through_a_follower_as_soon_as_it_is_set(client: Client, follower: str) -> None:

@@ -10,12 +10,12 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from z4sql.cli.base.connection import connect, get_client
+from z4sql.cli.base.connection import get_client
+from z4sql.cli.base.consistency import add_consistency_flags, connect_for_read, read_consistency
 from z4sql.cli.base.output import LIST_TITLES, clip, print_json, print_table, task_json, task_row
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
-    add_linearizable_flag,
     add_range_flags,
     parse_count_argument,
     read_namespace,
@@ -76,7 +76,7 @@ def add_dead_lists(commands: Commands) -> None:
         about=_NAMESPACE_ARGUMENT,
     )
     add_range_flags(groups, states=False)
-    add_linearizable_flag(groups)
+    add_consistency_flags(groups)
     groups.set_defaults(states=("dead",))
 
 
@@ -91,7 +91,7 @@ def _add_list_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--payload", action="store_true", dest="with_payload", help="include the payloads in JSON output"
     )
-    add_linearizable_flag(parser)
+    add_consistency_flags(parser)
 
 
 def _read_pattern(options: argparse.Namespace) -> str:
@@ -107,14 +107,14 @@ def _read_tasks(
 ) -> Iterator[Task]:
     """Yield the tasks that the flags select, one namespace after another."""
     selection = read_range_flags(options)
-    client = connect(options, needs_leader=options.linearizable)
+    client = connect_for_read(options)
 
     names = [pattern]
     if is_pattern(pattern):
         # The counts save a call for each namespace that has no task in the selected states.
         names = [
             namespace.name
-            for namespace in list_namespaces(client, linearizable=options.linearizable)
+            for namespace in list_namespaces(client, **read_consistency(options))
             if matches_pattern(namespace.name, pattern)
             and any(namespace.tasks.get(state) for state in options.states or namespace.tasks)
         ]
@@ -126,7 +126,7 @@ def _read_tasks(
             states=options.states or "all",
             with_payload=with_payload,
             page_size=page_size,
-            linearizable=options.linearizable,
+            **read_consistency(options),
         )
 
 
@@ -136,7 +136,7 @@ def _report_no_tasks(options: argparse.Namespace, pattern: str) -> None:
         print("no matching tasks in any namespace", file=sys.stderr)
         return
 
-    check_namespace_exists(get_client(options), pattern)
+    check_namespace_exists(get_client(options), pattern, allow_stale=options.allow_stale)
     print(f"no matching tasks in {pattern!r}", file=sys.stderr)
 
 

@@ -18,7 +18,7 @@ _LIST_ADVICE: Final = "To see the namespaces, run z4t namespace list"
 
 
 def get_namespace(
-    client: Client, name: str, *, linearizable: bool = False, suggest: bool = True
+    client: Client, name: str, *, linearizable: bool = False, allow_stale: bool = False, suggest: bool = True
 ) -> Namespace:
     """Return a namespace, or the settings of a pattern.
 
@@ -26,13 +26,14 @@ def get_namespace(
         client: The command's client.
         name: The name that the user gave.
         linearizable: Whether to see all committed writes.
+        allow_stale: Whether to accept old data.
         suggest: Whether the error may name a similar namespace. A command that deletes must not suggest one.
 
     Raises:
         NotFound: The namespace does not exist.
     """
     try:
-        return client.namespaces.get(name, linearizable=linearizable)
+        return client.namespaces.get(name, linearizable=linearizable, allow_stale=allow_stale)
     except NotFound as error:
         suggestion = _suggest_namespace(client, name) if suggest else ""
         advice = f"Did you mean {suggestion!r}?" if suggestion else _LIST_ADVICE
@@ -53,25 +54,30 @@ def _suggest_namespace(client: Client, name: str) -> str:
     return find_similar(name, names)
 
 
-def list_namespaces(client: Client, *, linearizable: bool = False) -> list[Namespace]:
+def list_namespaces(
+    client: Client, *, linearizable: bool = False, allow_stale: bool = False
+) -> list[Namespace]:
     """Return the namespaces that the user may read, sorted by name, without the settings of patterns."""
-    found = client.namespaces.list(page_size=_PAGE_SIZE, linearizable=linearizable)
+    found = client.namespaces.list(page_size=_PAGE_SIZE, linearizable=linearizable, allow_stale=allow_stale)
     return [namespace for namespace in found if not is_pattern(namespace.name)]
 
 
-def check_namespace_exists(client: Client, pattern: str, *, suggest: bool = True) -> None:
-    """Raise `NotFound` if a name or a pattern matches no namespace. See `get_namespace` for `suggest`."""
+def check_namespace_exists(
+    client: Client, pattern: str, *, allow_stale: bool = False, suggest: bool = True
+) -> None:
+    """Raise `NotFound` if a name or a pattern matches no namespace. See `get_namespace` for the options."""
     if not is_pattern(pattern):
-        get_namespace(client, pattern, suggest=suggest)
+        get_namespace(client, pattern, allow_stale=allow_stale, suggest=suggest)
         return
 
-    names = [namespace.name for namespace in list_namespaces(client, linearizable=True)]
+    namespaces = list_namespaces(client, linearizable=not allow_stale, allow_stale=allow_stale)
+    names = [namespace.name for namespace in namespaces]
     if any(matches_pattern(name, pattern) for name in names):
         return
 
     # The list omits the namespaces that the user may not read, for which this raises `AccessDenied`.
     try:
-        client.namespaces.get(pattern)
+        client.namespaces.get(pattern, allow_stale=allow_stale)
     except NotFound as error:
         prefixes = {f"{name.rpartition('.')[0]}.*" for name in names if "." in name}
         suggestion = find_similar(pattern, prefixes) if suggest else ""

@@ -9,13 +9,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from z4sql.cli.base.connection import connect
+from z4sql.cli.base.consistency import add_consistency_flags, connect_for_read, read_consistency
 from z4sql.cli.base.errors import NOT_FOUND, USAGE, CommandError
 from z4sql.cli.base.output import print_json, print_table
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
     add_group,
-    add_linearizable_flag,
     parse_optional_count,
     read_namespace,
 )
@@ -51,7 +51,7 @@ def add(commands: Commands) -> None:
     list_parser = add_command(
         verbs, "list", _list, "list all quotas with their usage", example="z4t quota list"
     )
-    add_linearizable_flag(list_parser)
+    add_consistency_flags(list_parser)
 
     get = _add_named(
         verbs,
@@ -60,7 +60,7 @@ def add(commands: Commands) -> None:
         "print the quotas that apply to a namespace, with their usage",
         example="z4t quota get team_a.mail",
     )
-    add_linearizable_flag(get)
+    add_consistency_flags(get)
 
     setting = _add_named(
         verbs,
@@ -98,14 +98,14 @@ def _parse_size(text: str) -> int | None:
 
 
 def _list(options: argparse.Namespace) -> None:
-    client = connect(options, needs_leader=options.linearizable)
-    _print(options, client.quotas.list(linearizable=options.linearizable))
+    client = connect_for_read(options)
+    _print(options, client.quotas.list(**read_consistency(options)))
 
 
 def _get(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    client = connect(options, needs_leader=options.linearizable)
-    quotas = list(client.quotas.list(name, linearizable=options.linearizable))
+    client = connect_for_read(options)
+    quotas = list(client.quotas.list(name, **read_consistency(options)))
     if not quotas:
         raise CommandError(f"no quota applies to {name!r}", NOT_FOUND)
     _print(options, quotas)

@@ -9,13 +9,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, get_args
 
 from z4sql.cli.base.connection import connect
+from z4sql.cli.base.consistency import add_consistency_flags, connect_for_read, read_consistency
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.output import bytes_json, print_json, print_pairs, print_table
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
     add_group,
-    add_linearizable_flag,
     parse_duration_argument,
     parse_metadata_arguments,
     read_field_flags,
@@ -49,7 +49,7 @@ def add(commands: Commands) -> None:
     list_parser = add_command(
         subcommands, "list", _list, "list schedules", example="z4t schedule list reports"
     )
-    add_linearizable_flag(list_parser)
+    add_consistency_flags(list_parser)
     list_parser.add_argument(
         "name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: all namespaces)"
     )
@@ -61,7 +61,7 @@ def add(commands: Commands) -> None:
         "show a schedule and its next run times",
         example="z4t schedule get reports",
     )
-    add_linearizable_flag(get)
+    add_consistency_flags(get)
 
     for name, run, explanation in (
         ("pause", _pause, "pause a schedule; runs that fall in the pause are skipped"),
@@ -195,8 +195,8 @@ def _list(options: argparse.Namespace) -> None:
     if options.name or options.namespace or options.queue:
         namespace = read_namespace(options, options.name)
 
-    client = connect(options, needs_leader=options.linearizable)
-    found = client.schedules.list(namespace, linearizable=options.linearizable)
+    client = connect_for_read(options)
+    found = client.schedules.list(namespace, **read_consistency(options))
     if options.output == "json":
         for schedule in found:
             print_json(_schedule_json(schedule), lines=True)
@@ -205,9 +205,9 @@ def _list(options: argparse.Namespace) -> None:
 
 
 def _get(options: argparse.Namespace) -> None:
-    client = connect(options, needs_leader=True)
+    client = connect_for_read(options)
     namespace, name = _read_reference(options)
-    _print(options, client.schedules.get(namespace, name, linearizable=options.linearizable))
+    _print(options, client.schedules.get(namespace, name, **read_consistency(options)))
 
 
 def _pause(options: argparse.Namespace) -> None:

@@ -270,7 +270,12 @@ class Discovery:
             if awaited:
                 return None
             self._avoided.clear()
-        return max(usable or members, key=lambda address: bool(members[address].leader_id))
+
+        # A peer can know the leader and still be too far behind to serve a read.
+        rejecting_address, _ = self._rejecting
+        return max(
+            usable or members, key=lambda one: (bool(members[one].leader_id), one != rejecting_address)
+        )
 
 
 class Search:

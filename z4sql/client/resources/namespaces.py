@@ -37,18 +37,23 @@ class AsyncNamespaces:
         self._connection = connection
         self._timeout_s = timeout_s
 
-    async def get(self, name: str, *, linearizable: bool = False) -> Namespace:
+    async def get(self, name: str, *, linearizable: bool = False, allow_stale: bool = False) -> Namespace:
         """Return the settings and task counts of a namespace.
 
         Args:
             name: The namespace.
             linearizable: Whether to see every write that was confirmed before the call (default: False).
+            allow_stale: Whether a peer that is cut off or far behind may return old data (default: False).
 
         Raises:
             NotFound: The namespace has never had a task or a setting.
         """
         request = build_message(
-            pb.GetNamespaceRequest, _ARGUMENT_NAMES, namespace=name, linearizable=linearizable
+            pb.GetNamespaceRequest,
+            _ARGUMENT_NAMES,
+            namespace=name,
+            linearizable=linearizable,
+            allow_stale=allow_stale,
         )
         message = await self._connection.call(Rpc.GET_NAMESPACE, request, pb.Namespace, self._timeout_s)
         return Namespace._from_message(message)
@@ -171,13 +176,16 @@ class AsyncNamespaces:
         response = await self._connection.call(Rpc.SET_LIMIT, request, pb.Limit, self._timeout_s)
         return Limit._from_message(response)
 
-    async def limit(self, name: str, limit_key: str, *, linearizable: bool = False) -> Limit:
+    async def limit(
+        self, name: str, limit_key: str, *, linearizable: bool = False, allow_stale: bool = False
+    ) -> Limit:
         """Return the limits and usage of a limit key. An unused key has the namespace's defaults.
 
         Args:
             name: The namespace.
             limit_key: The limit key.
             linearizable: Whether to see every write that was confirmed before the call (default: False).
+            allow_stale: Whether a peer that is cut off or far behind may return old data (default: False).
 
         Raises:
             InvalidArgument: `limit_key` is empty.
@@ -188,6 +196,7 @@ class AsyncNamespaces:
             namespace=name,
             limit_key=limit_key,
             linearizable=linearizable,
+            allow_stale=allow_stale,
         )
         if not limit_key:
             raise invalid("limit_key", "must not be empty")
@@ -195,18 +204,25 @@ class AsyncNamespaces:
         response = await self._list_limits(request)
         return Limit._from_message(response.limits[0])
 
-    async def limits(self, name: str, *, linearizable: bool = False) -> AsyncIterator[Limit]:
+    async def limits(
+        self, name: str, *, linearizable: bool = False, allow_stale: bool = False
+    ) -> AsyncIterator[Limit]:
         """Iterate over the limit keys that have overrides or unfinished tasks.
 
         Args:
             name: The namespace.
             linearizable: Whether to see every write that was confirmed before the call (default: False).
+            allow_stale: Whether a peer that is cut off or far behind may return old data (default: False).
 
         Yields:
             The limits and usage of each key, shortest name first.
         """
         request = build_message(
-            pb.ListLimitsRequest, _ARGUMENT_NAMES, namespace=name, linearizable=linearizable
+            pb.ListLimitsRequest,
+            _ARGUMENT_NAMES,
+            namespace=name,
+            linearizable=linearizable,
+            allow_stale=allow_stale,
         )
         while True:
             page = await self._list_limits(request)
@@ -295,12 +311,15 @@ class AsyncNamespaces:
         request = build_message(pb.UpdateNamespaceRequest, _ARGUMENT_NAMES, namespace=name, paused=False)
         return await self._update(request)
 
-    async def list(self, *, page_size: int = 100, linearizable: bool = False) -> AsyncIterator[Namespace]:
+    async def list(
+        self, *, page_size: int = 100, linearizable: bool = False, allow_stale: bool = False
+    ) -> AsyncIterator[Namespace]:
         """Iterate over all namespaces.
 
         Args:
             page_size: The number of namespaces to fetch per call, at most 1,000 (default: 100).
             linearizable: Whether to see every write that was confirmed before the call (default: False).
+            allow_stale: Whether a peer that is cut off or far behind may return old data (default: False).
 
         Yields:
             Each namespace, sorted by name.
@@ -308,7 +327,9 @@ class AsyncNamespaces:
         Raises:
             InvalidArgument: `page_size` is out of range.
         """
-        request = pb.ListNamespacesRequest(page_size=page_size, linearizable=linearizable)
+        request = pb.ListNamespacesRequest(
+            page_size=page_size, linearizable=linearizable, allow_stale=allow_stale
+        )
         while True:
             page = await self._connection.call(
                 Rpc.LIST_NAMESPACES, request, pb.ListNamespacesResponse, self._timeout_s

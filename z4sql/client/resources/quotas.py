@@ -122,18 +122,23 @@ class AsyncQuotas:
             namespace, max_tasks=None, max_bytes=None, max_records=None, max_keys=None, max_key_bytes=None
         )
 
-    async def list(self, namespace: str = "", *, linearizable: bool = False) -> AsyncIterator[Quota]:
+    async def list(
+        self, namespace: str = "", *, linearizable: bool = False, allow_stale: bool = False
+    ) -> AsyncIterator[Quota]:
         """Yield quotas with their usage.
 
         Args:
             namespace: If given, yield the quotas that apply to it, including those of patterns. By default,
                 yield all quotas whose names the caller may read.
             linearizable: Whether to see every write that was confirmed before the call (default: False).
+            allow_stale: Whether a peer that is cut off or far behind may return old data (default: False).
 
         Raises:
             AccessDenied: The caller lacks the read role for ``namespace``.
         """
-        request = build_message(pb.ListQuotasRequest, namespace=namespace, linearizable=linearizable)
+        request = build_message(
+            pb.ListQuotasRequest, namespace=namespace, linearizable=linearizable, allow_stale=allow_stale
+        )
         while True:
             page = await self._connection.call(
                 Rpc.LIST_QUOTAS, request, pb.ListQuotasResponse, self._timeout_s

@@ -257,25 +257,37 @@ class AsyncSchedules:
                 )
         return stored
 
-    async def get(self, namespace: str, name: str = "", *, linearizable: bool = False) -> Schedule:
+    async def get(
+        self, namespace: str, name: str = "", *, linearizable: bool = False, allow_stale: bool = False
+    ) -> Schedule:
         """Return a schedule.
 
         Args:
             namespace: The namespace of the schedule.
             name: The name of the schedule (default: the name of the namespace).
             linearizable: Whether to see every write that was confirmed before the call (default: False).
+            allow_stale: Whether a peer that is cut off or far behind may return old data (default: False).
 
         Raises:
             NotFound: The schedule does not exist.
         """
         request = build_message(
-            pb.GetScheduleRequest, namespace=namespace, name=name, linearizable=linearizable
+            pb.GetScheduleRequest,
+            namespace=namespace,
+            name=name,
+            linearizable=linearizable,
+            allow_stale=allow_stale,
         )
         message = await self._connection.call(Rpc.GET_SCHEDULE, request, pb.Schedule, self._timeout_s)
         return Schedule._from_message(message)
 
     async def list(
-        self, namespace: str = "", *, page_size: int = 100, linearizable: bool = False
+        self,
+        namespace: str = "",
+        *,
+        page_size: int = 100,
+        linearizable: bool = False,
+        allow_stale: bool = False,
     ) -> AsyncIterator[Schedule]:
         """Iterate over schedules, sorted by namespace and name.
 
@@ -283,12 +295,17 @@ class AsyncSchedules:
             namespace: The namespace to list (default: all namespaces).
             page_size: The number of schedules to fetch per call, at most 1,000 (default: 100).
             linearizable: Whether to see every write that was confirmed before the call (default: False).
+            allow_stale: Whether a peer that is cut off or far behind may return old data (default: False).
 
         Yields:
             Each schedule.
         """
         request = build_message(
-            pb.ListSchedulesRequest, namespace=namespace, page_size=page_size, linearizable=linearizable
+            pb.ListSchedulesRequest,
+            namespace=namespace,
+            page_size=page_size,
+            linearizable=linearizable,
+            allow_stale=allow_stale,
         )
         while True:
             page = await self._connection.call(

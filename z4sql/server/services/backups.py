@@ -25,7 +25,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.cluster.kv_stores import KvStores
 from z4sql.server.cluster.shards import BUILT_IN, NAMES, REGISTRY, TASKS, format_backup_name
-from z4sql.server.rpc.errors import SHARD_MISSING, CallError, from_raft
+from z4sql.server.rpc.errors import NO_LEADER, SHARD_MISSING, CallError, from_raft
 from z4sql.server.rpc.messages import parse
 from z4sql.server.rpc.methods import Context, Methods
 from z4sql.server.services.context import ServiceContext
@@ -48,11 +48,12 @@ If the shard does have a leader, that leader responds within this time.
 _LEADER_WAIT_S: Final = 5.0
 """How long a backup waits for a shard to become up to date if its leader is known, in seconds."""
 _START_WAIT_S: Final = 10.0
-"""How long a backup waits for a built-in shard while the task shard has a leader, in seconds.
+"""How long a backup waits for an election, or for a built-in shard to start, in seconds.
 
-Every peer gets a replica of these shards, but in a new or restored cluster they start after the task shard.
+Every peer gets a replica of those shards, but in a new or restored cluster they start after the task shard.
 """
 _START_POLL_S: Final = 0.05
+_STALE_ADVICE: Final = "set allow_stale (z4t: --allow-stale) to save the old data anyway"
 
 
 class Backups:
@@ -66,6 +67,7 @@ class Backups:
         self._name = context.name
         self._host = context.host
         self._state = context.state
+        self._recency = context.recency
         self._registry = context.registry
         self._stores = stores
         self._directory = directory
@@ -87,23 +89,30 @@ class Backups:
         """Stream a backup of all shards, or only of the shard that the request specifies.
 
         Raises:
-            CallError: UNAVAILABLE if this peer has no state yet, or if a shard cannot be obtained.
+            CallError: UNAVAILABLE if this peer has no state yet, if a shard cannot be obtained, or if one is
+                not current and the request does not allow that.
         """
         data = await context.read()
-        only = ShardId(0)  # 0 selects all shards.
-        if isinstance(data, bytes):
-            only = ShardId(parse(pb.BackupRequest, data).shard)
+        request = parse(pb.BackupRequest, data if isinstance(data, bytes) else b"")
+        only = ShardId(request.shard)  # 0 selects all shards.
+        allow_stale = request.allow_stale
 
         # Each directory is listed before it is created, so that it is deleted even if its checkpoint fails.
         task_checkpoint = self._directory / secrets.token_hex(8)
         checkpoints = {} if only else {TASKS: task_checkpoint}
         try:
             # The task shard comes first, because it records which other shards exist.
-            await self._is_current(TASKS)
+            self._require_intact(only)
+            has_current_tasks = await self._catch_up(TASKS, is_required=not allow_stale and not only)
+            if not (has_current_tasks or allow_stale or only):
+                raise _stale_error(self._recency.describe_lag())
             index = Index(0) if only else await self._host.checkpoint(task_checkpoint)
 
             created = [each.shard for each in self._host.created_shards()]
-            caught_up = await asyncio.gather(*map(self._catch_up, created))
+            required = [shard for shard in created if only in (0, shard) and not allow_stale]
+            caught_up = await asyncio.gather(
+                *(self._catch_up(one, is_required=one in required) for one in created)
+            )
             current = set(compress(created, caught_up))
             for shard in created:
                 if only in (0, shard) and self._has_state(shard):
@@ -111,11 +120,17 @@ class Backups:
                     await self._host.checkpoint(checkpoints[shard], shard)
             self._require_intact(only)
 
+            stale = [shard for shard in created if shard in checkpoints and shard not in current]
+            if stale and not allow_stale:
+                name = self._name_shards().get(stale[0], stale[0])
+                raise _stale_error(f"{self._name} cannot confirm that its replica of shard {name} is current")
+
             # An empty replica either belongs to an empty store or is still being filled. In the latter case
             # it is not current.
             present = checkpoints.keys() | current
             missing = [shard for shard in created if shard not in present]
-            has_leader = self._host.leader() is not None
+            # Only a rescue may omit a shard, even if the leader has been lost since it confirmed the tasks.
+            has_leader = self._host.leader() is not None or not allow_stale
             if (only and only not in present) or (has_leader and REGISTRY in missing):
                 raise CallError(
                     StatusCode.UNAVAILABLE,
@@ -129,16 +144,16 @@ class Backups:
                 await _send(_parts(checkpoints), context)
                 return
 
-            await context.write(self._encode_info(index))
+            await context.write(self._encode_info(index, is_current=has_current_tasks and not stale))
             await _send(_parts(checkpoints), context)
-            await self._forward_missing(missing, context, has_leader=has_leader)
+            await self._forward_missing(missing, context, has_leader=has_leader, allow_stale=allow_stale)
         except RaftError as error:
             raise from_raft(error) from None
         finally:
             for directory in checkpoints.values():
                 await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
-    def _encode_info(self, applied_index: Index) -> bytes:
+    def _encode_info(self, applied_index: Index, *, is_current: bool) -> bytes:
         """Return the first message of a backup, which describes it."""
         info = pb.BackupInfo(
             version=RELEASE,
@@ -147,18 +162,23 @@ class Backups:
             server_id=self._name,
             applied_index=applied_index,
             cluster_version=self._state.cluster_version(),
+            is_current=is_current,
         )
         return pb.BackupPart(info=info).SerializeToString()
 
-    async def _forward_missing(self, missing: list[ShardId], context: Context, *, has_leader: bool) -> None:
-        """Relay from other peers the shards that this peer cannot provide."""
+    def _name_shards(self) -> Mapping[ShardId, str]:
         created_names = {shard: desired.name for shard, desired in self._registry.shards().items()}
-        names = NAMES | created_names
+        return NAMES | created_names
 
+    async def _forward_missing(
+        self, missing: list[ShardId], context: Context, *, has_leader: bool, allow_stale: bool
+    ) -> None:
+        """Relay from other peers the shards that this peer cannot provide."""
+        names = self._name_shards()
         for shard in missing:
             # Without a leader, a surviving peer's empty replica will never be filled, so skip the shard.
             if shard in names and (has_leader or self._host.status(shard) is None):
-                await self._forward(shard, names[shard], context)
+                await self._forward(shard, names[shard], context, allow_stale=allow_stale)
 
     def _require_intact(self, only: ShardId) -> None:
         """Raise `StateDamaged` if the local replica of a shard to back up is damaged.
@@ -170,15 +190,16 @@ class Backups:
             if only in (0, shard):
                 raise StateDamaged(f"this peer's replica of shard {shard} is damaged: {damage}")
 
-    async def _catch_up(self, shard: ShardId) -> bool:
-        """Try to bring the local replica of a key-value shard up to date, and return whether it is.
+    async def _catch_up(self, shard: ShardId, *, is_required: bool) -> bool:
+        """Try to bring the local replica of a shard up to date, and return whether it is.
 
-        A shard without a leader cannot be brought up to date, but does not cause an error. The backup
-        continues, and ``z4t`` warns the user.
+        If `is_required` is true, wait long enough for an election.
         """
         deadline_s = time.monotonic() + _START_WAIT_S
         while not await self._is_current(shard):
-            if shard not in BUILT_IN or self._host.leader() is None or time.monotonic() > deadline_s:
+            is_starting = shard in BUILT_IN and self._host.leader() is not None
+            may_elect = is_required and self._host.status(shard) is not None
+            if not (is_starting or may_elect) or time.monotonic() > deadline_s:
                 return False
             await asyncio.sleep(_START_POLL_S)
         return True
@@ -202,19 +223,20 @@ class Backups:
         except (NotLeader, ReadFailed):
             return False
 
-    async def _forward(self, shard: ShardId, name: str, context: Context) -> None:
+    async def _forward(self, shard: ShardId, name: str, context: Context, *, allow_stale: bool) -> None:
         """Relay the files of `shard` from another peer to the client.
 
         Raises:
             CallError: If no peer with a replica responds, which would leave the backup incomplete, or if the
                 transfer fails after it has started.
         """
+        request = pb.BackupRequest(shard=shard, allow_stale=allow_stale)
         for other in self._stores.others(shard):
             call = other.stream_stream(Rpc.BACKUP)()
             has_started = False
             try:
                 with suppress(asyncio.InvalidStateError):  # The call has ended. Reading it reports why.
-                    await call.write(pb.BackupRequest(shard=shard).SerializeToString())
+                    await call.write(request.SerializeToString())
 
                 while (part := await call.read()) is not grpc.aio.EOF:
                     has_started = True
@@ -228,9 +250,11 @@ class Backups:
             finally:
                 call.cancel()
 
+        advice = "" if allow_stale else f". If the shard has no leader, {_STALE_ADVICE}"
         raise CallError(
             StatusCode.UNAVAILABLE,
-            f"cannot back up shard {name}: no peer with a replica of it is reachable. Check `z4t shard list`",
+            f"cannot back up shard {name}: no peer with a replica of it is reachable. Check `z4t shard list`"
+            f"{advice}",
             reason=SHARD_MISSING,
         )
 
@@ -244,6 +268,12 @@ def used_shards(host: Host) -> list[ShardId]:
     """
     shards = [created.shard for created in host.created_shards() if host.status(created.shard) is not None]
     return [shard for shard in shards if not _is_blank(host.machine(shard))]
+
+
+def _stale_error(problem: str) -> CallError:
+    return CallError(
+        StatusCode.UNAVAILABLE, f"{problem}. Use another peer, or {_STALE_ADVICE}", reason=NO_LEADER
+    )
 
 
 def _is_blank(machine: StateMachine) -> bool:

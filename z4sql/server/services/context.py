@@ -10,6 +10,7 @@ from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.runtime.metrics import Metrics
 from z4sql.server.cluster.member_reports import MemberReports
 from z4sql.server.cluster.peer_state import ClusterClock, PeerState
+from z4sql.server.cluster.recency import Recency
 from z4sql.server.rpc.forwarding import Forwarding, Leadership
 from z4sql.tasks.commands.builder import CommandBuilder
 
@@ -28,6 +29,8 @@ class ServiceContext:
     """The Raft host, which runs this peer's replicas of all shards."""
     state: PeerState
     """The accessor for this peer's replica of the task shard."""
+    recency: Recency
+    """The component that knows how far that replica may be behind the cluster."""
     clock: ClusterClock
     builder: CommandBuilder
     """The encoder of log commands for the task shard. Only the leader may use it."""

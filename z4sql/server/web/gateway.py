@@ -50,6 +50,7 @@ T = TypeVar("T")
 
 CONTENT_TYPE: Final = "application/json"
 PROTOBUF: Final = "application/proto"
+_LAG_HEADER: Final = "z4-lag-ms"
 _MAX_INLINE_BYTES: Final = 32 << 10
 _MAX_SMALL_BYTES: Final = 256 << 10
 """Maximum size of a message that counts as small for JSON conversion, in bytes.
@@ -232,12 +233,13 @@ class JsonGateway:
             raise
 
         encoded = await self._call(request, path, data, context)
+        lag_ms = self._methods.lag_ms
 
         response = GetMessageClass(method.output_type).FromString(encoded)
         text = await self._convert(
             request, caller_key, len(encoded), lambda _on_value: write_message(response)
         )
-        return Response(text, media_type=CONTENT_TYPE)
+        return Response(text, headers={_LAG_HEADER: str(lag_ms)}, media_type=CONTENT_TYPE)
 
     async def _call_binary(self, request: Request, path: str, context: LocalCall) -> Response:
         """Serve a call whose request and response are binary protobuf messages."""

@@ -121,6 +121,7 @@ class Overview:
         guard: Guard | None,
     ) -> None:
         self._state = context.state
+        self._recency = context.recency
         self._clock = context.clock
         self._live = live
         self._chart_queries = ChartQueries(context, queries)
@@ -213,10 +214,12 @@ class Overview:
         activity = Activity(charts.errors, charts.attempted, charts.blocked_keys, charts.stuck_groups)
         alerts, notes = await asyncio.to_thread(compute_alerts, reader, grant, workload, activity)
         notes += _list_omissions(workload, charts)
+        if not self._recency.is_recent:
+            notes.append(f"{self._recency.describe_lag()}.")
 
         # Any user can cause these alerts, so they come last, where they displace no others in the console.
         alerts += await asyncio.to_thread(check_rejections, self._history.list_rejections(), grant)
-        return _encode(workload, charts, [*self._history.list_alerts(), *alerts], notes)
+        return _encode(workload, charts, [*self._history.list_alerts(), *alerts], notes, self._recency.lag_ms)
 
     async def _read_workload(self, reader: TaskReader, grant: Grant) -> Workload:
         now = datetime.fromtimestamp(self._clock.wall_us() / 1e6, UTC)
@@ -303,7 +306,9 @@ def _list_omissions(workload: Workload, charts: Charts) -> Iterator[str]:
         yield "Only the most frequent errors are shown and checked for alerts."
 
 
-def _encode(workload: Workload, charts: Charts, alerts: Sequence[Alert], notes: Sequence[str]) -> bytes:
+def _encode(
+    workload: Workload, charts: Charts, alerts: Sequence[Alert], notes: Sequence[str], lag_ms: int
+) -> bytes:
     """Return the JSON response."""
     namespaces = workload.namespaces
     overdue = workload.overdue
@@ -317,6 +322,7 @@ def _encode(workload: Workload, charts: Charts, alerts: Sequence[Alert], notes: 
 
     content = {
         "at": format_timestamp(workload.at),
+        "lag_ms": lag_ms,
         "is_complete": charts.is_complete,
         "chart_error": charts.problem,
         "notes": notes,

@@ -60,11 +60,14 @@ class SqlQueries:
     async def rows(self, user: str, query: str, params: Sequence[object]) -> list[Mapping[str, Any]]:
         """Run an internal query with the permissions of `user`, and return its rows keyed by column name.
 
+        The query reads old data too, because alerts matter most during an outage.
+
         Raises:
             CallError: UNAVAILABLE if the SQL process is not running, or INTERNAL if it rejects the query,
                 which indicates a bug in z4.
         """
-        body = json.dumps({"query": query, "params": params, "max_rows": MAX_ROWS}).encode()
+        request = {"query": query, "params": params, "max_rows": MAX_ROWS, "consistency": "local"}
+        body = json.dumps(request).encode()
         status, content = await self._send(user, "", body)
         result = json.loads(content)
         if status != HTTPStatus.OK:

@@ -4,9 +4,13 @@ exec 9>/backup/.lock
 flock 9
 rm -f /backup/z4-*.backup.part
 file=/backup/z4-$(date -u +%Y%m%d-%H%M%S).backup
-z4t backup "$file" --record
-{{- if .Values.clientCertificates }} --cert /etc/z4/client.crt --key /etc/z4/client.key{{ end }} || failure=$?
-# A degraded cluster provides a backup, but cannot record its time. The job's retries must not displace older backups.
+save() {
+  z4t backup "$@"{{ if .Values.clientCertificates }} --cert /etc/z4/client.crt --key /etc/z4/client.key{{ end }}
+}
+save "$file" --record || failure=$?
+# A cluster without a leader provides only a backup that may be old.
+if [[ -v failure && ! -e $file ]]; then save "$file" --allow-stale || true; fi
+# A degraded cluster cannot record the time of a backup. The job's retries must not displace older backups.
 if [[ -v failure && -e $file ]]; then mv -v "$file" /backup/z4-unrecorded.backup; fi
 # Only verified backups have such a name.
 ls -t /backup/z4-*.backup | tail -n +{{ add1 .Values.backup.keep }} | xargs -r -d '\n' rm -v

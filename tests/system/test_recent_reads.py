@@ -1,0 +1,316 @@
+"""Reads through every interface from a peer that is cut off, which must not present old data as current."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import grpc
+import pymysql
+import pytest
+
+from tests.cli.runner import run_cli
+from tests.sql_queries import connect, query, query_replica, wait_for_first_replica
+from tests.system.support.peers import FaultyCluster, FaultyPeer, read_leader_name
+from tests.system.support.releases import source_of
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.client import Client, InvalidArgument, Unavailable, WaitTimeout
+from z4sql.client.transports.grpc import decode_failure
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.message_types import get_request_type
+from z4sql.proto.rpcs import Rpc
+from z4sql.server.backup.record import RECORD_KEY
+
+pytestmark = [pytest.mark.system, pytest.mark.failover]
+
+MAX_LAG_MS = 10_000
+CATCH_UP_TIMEOUT_S = 2
+"""The timeout of the calls that are expected to fail, which wait for that long."""
+COUNT = "SELECT COUNT(*) FROM all_tasks WHERE namespace = 'mail'"
+READ_RPCS = [rpc for rpc in Rpc if "linearizable" in get_request_type(rpc).DESCRIPTOR.fields_by_name]
+
+
+@dataclass
+class Outage:
+    """A cluster with five tasks, whose peer `stale` has been cut off since it received the first two."""
+
+    cluster: FaultyCluster
+    stale: FaultyPeer
+    task_id: str
+
+    def z4t(self, *words):
+        return run_cli("z4t", "-t", self.stale.service_address, *words)
+
+
+def start_cluster(cluster):
+    for peer in cluster.members:
+        # A `FaultyCluster` has a longer election timeout, which would extend the limit of the lag.
+        peer.environment |= {"Z4_FAULT_INJECTION": "true", "Z4_ELECTION_TIMEOUT": "2s"}
+    cluster.form()
+
+
+def set_faults(peer, **fields):
+    with grpc.insecure_channel(peer.service_address) as channel:
+        request = pb.SetFaultsRequest(**fields).SerializeToString()
+        channel.unary_unary(Rpc.SET_FAULTS)(request, timeout=HANG_TIMEOUT_S)
+
+
+def request_json(peer, path, body=None):
+    """Return the status, the headers and the body of the response to a JSON request."""
+    headers = {"content-type": "application/json", "connect-timeout-ms": str(CATCH_UP_TIMEOUT_S * 1000)}
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(f"http://{peer.service_address}{path}", data, headers)
+    try:
+        response = urllib.request.urlopen(request, timeout=HANG_TIMEOUT_S)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        return response.status, response.headers, json.load(response)
+
+
+def query_by_default(peer, sql, timeout_s=HANG_TIMEOUT_S):
+    with connect(peer.ports.sql) as connection, connection.cursor() as cursor:
+        cursor.execute("SET max_execution_time = %s", (timeout_s * 1000,))
+        cursor.execute(sql)
+        return list(cursor.fetchall())
+
+
+def wait_until_stale(peer):
+    def is_stale():
+        _, headers, _ = request_json(peer, Rpc.LIST_NAMESPACES, {"allowStale": True})
+        return int(headers["z4-lag-ms"]) > MAX_LAG_MS
+
+    wait_for(is_stale, "the lag to exceed its limit")
+
+
+@pytest.fixture(scope="module")
+def outage(tmp_path_factory):
+    with FaultyCluster(tmp_path_factory.mktemp("outage"), sql=True) as cluster:
+        stale = cluster.members[-1]
+        for peer in cluster.others(stale):
+            peer.environment["Z4_SQL_ENABLED"] = "false"
+        start_cluster(cluster)
+        wait_for_first_replica(stale)
+
+        addresses = [peer.service_address for peer in cluster.others(stale)]
+        with Client(addresses, rpc_timeout=HANG_TIMEOUT_S) as client:
+            task_id = client.create("mail", metadata={"user": "ada"})
+            client.create("mail")
+            client.schedules.set("reports", cron="0 0 1 1 *")
+            assert query(stale.ports.sql, COUNT) == [(2,)]
+
+            set_faults(stale, member_id=stale.name, drop=True)
+            for _ in range(3):
+                client.create("mail")
+
+        wait_until_stale(stale)
+        yield Outage(cluster, stale, task_id)
+
+
+@pytest.mark.parametrize("rpc", READ_RPCS, ids=lambda rpc: rpc.name)
+def test_read_rpc_fails_unless_it_allows_stale_data(outage, rpc):
+    fields = {"namespace": "reports" if rpc is Rpc.GET_SCHEDULE else "mail", "task_id": outage.task_id}
+    kind = get_request_type(rpc)
+    fields = {name: value for name, value in fields.items() if name in kind.DESCRIPTOR.fields_by_name}
+
+    with grpc.insecure_channel(outage.stale.service_address) as channel:
+        call = channel.unary_unary(rpc)
+        with pytest.raises(grpc.RpcError) as raised:
+            call(kind(**fields).SerializeToString(), timeout=CATCH_UP_TIMEOUT_S)
+    failure = decode_failure(raised.value)
+    assert (raised.value.code(), failure.reason) == (grpc.StatusCode.UNAVAILABLE, "NO_LEADER")
+    assert " behind" in failure.message and "allow_stale" in failure.message
+
+    status, headers, _ = request_json(outage.stale, rpc, fields | {"allowStale": True})
+    assert status == 200
+    assert int(headers["z4-lag-ms"]) > MAX_LAG_MS
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        COUNT,
+        "SELECT id FROM all_tasks WHERE namespace LIKE 'm%'",
+        "SELECT id FROM search WHERE value = 'ada'",
+        "SELECT name FROM namespaces",
+        "SELECT * FROM backlog",
+        "SELECT name FROM schedules",
+    ],
+)
+def test_query_fails_unless_its_consistency_is_local(outage, sql):
+    # The second attempt finds the statement in the cache.
+    for _ in range(2):
+        with pytest.raises(pymysql.OperationalError) as raised:
+            query_by_default(outage.stale, sql, timeout_s=1)
+        code, message = raised.value.args
+        assert code == 1205
+        assert " behind" in message and "z4_consistency = 'local'" in message
+
+        assert query_replica(outage.stale.ports.sql, sql)
+
+
+def test_query_over_http_fails_unless_its_consistency_is_local(outage):
+    status, _, error = request_json(outage.stale, "/v1/sql", {"query": COUNT, "timeout_ms": 1_000})
+    assert (status, error["code"]) == (400, 1205)
+
+    _, _, result = request_json(outage.stale, "/v1/sql", {"query": COUNT, "consistency": "local"})
+    assert result["rows"] == [[2]]
+    assert result["lag_ms"] > MAX_LAG_MS
+
+
+def test_diagnosis_works_during_the_outage(outage):
+    assert len(query_by_default(outage.stale, "SELECT id FROM members")) == 3
+    assert query_by_default(outage.stale, "SELECT name FROM metrics")
+    assert ("tasks",) in query_by_default(outage.stale, "SHOW TABLES")
+
+    def has_checked_errors():
+        messages = [message for (message,) in query_by_default(outage.stale, "SELECT message FROM alerts")]
+        assert any(" behind" in message for message in messages)
+        return not any("have not been checked" in message for message in messages)
+
+    wait_for(has_checked_errors, "the queries behind the alerts")
+    _, _, overview = request_json(outage.stale, "/v1/overview")
+    assert overview["lag_ms"] > MAX_LAG_MS
+    assert overview["chart_error"] == ""
+
+    assert "mail" in outage.z4t("status").stdout
+
+
+def test_client_moves_to_a_peer_that_is_current(outage):
+    with Client(outage.stale.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+        assert len(list(client.list("mail"))) == 5
+
+
+def test_linearizable_read_cannot_allow_stale_data(outage):
+    with Client(outage.stale.service_address) as client, pytest.raises(InvalidArgument) as raised:
+        client.get("mail", outage.task_id, linearizable=True, allow_stale=True)
+    assert raised.value.field == "allow_stale"
+
+
+def test_stale_backup_replaces_no_file_and_records_no_time(outage, tmp_path):
+    file = tmp_path / "z4.backup"
+    file.write_bytes(b"a newer backup")
+
+    failed = outage.z4t("backup", file, "--record")
+    assert failed.returncode != 0
+    assert " behind" in failed.stderr and "--allow-stale" in failed.stderr
+    assert outage.z4t("backup", file, "--record", "--allow-stale").returncode == 2
+    assert file.read_bytes() == b"a newer backup"
+
+    rescued = outage.z4t("backup", file, "--allow-stale")
+    assert rescued.returncode == 0
+    assert "may lack recent writes" in rescued.stderr
+    assert run_cli("z4t", "backup", "verify", file).returncode == 0
+    with Client(outage.stale.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+        assert client.keys.get(RECORD_KEY) is None
+
+
+@pytest.fixture(scope="module")
+def survivor(tmp_path_factory):
+    """The only running peer of a cluster, which has restarted since the others stopped."""
+    with FaultyCluster(tmp_path_factory.mktemp("survivor"), 2) as cluster:
+        start_cluster(cluster)
+        leader = cluster.leader()
+        with Client(leader.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+            task_id = client.create("mail")
+
+        # An orderly stop saves the state, which the peer cannot rebuild from its log without a leader.
+        cluster.others(leader)[0].kill()
+        leader.stop()
+        leader.start()
+        outage = Outage(cluster, leader, task_id)
+        wait_for(lambda: outage.z4t("namespace", "get", "mail", "--allow-stale").returncode == 0, "a restart")
+        yield outage
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["task list mail", "task get mail ID", "dead groups mail", "namespace list", "limit list mail"],
+)
+def test_command_fails_unless_it_allows_stale_data(survivor, command):
+    words = command.replace("ID", survivor.task_id).split()
+
+    failed = survivor.z4t(*words, "--timeout", f"{CATCH_UP_TIMEOUT_S}s")
+    assert failed.returncode != 0
+    assert "--allow-stale" in failed.stderr
+
+    assert survivor.z4t(*words, "--allow-stale").returncode == 0
+
+
+def test_stale_export_replaces_no_file(survivor, tmp_path):
+    file = tmp_path / "mail.jsonl"
+    file.write_text("a newer export")
+
+    failed = survivor.z4t("export", "mail", file)
+    assert failed.returncode != 0
+    assert "--allow-stale" in failed.stderr
+    assert file.read_text() == "a newer export"
+
+    assert survivor.z4t("export", "mail", file, "--allow-stale").returncode == 0
+    assert json.loads(file.read_text())["id"] == survivor.task_id
+
+
+def test_client_fails_unless_it_allows_stale_data(survivor):
+    with Client(survivor.stale.service_address, rpc_timeout=CATCH_UP_TIMEOUT_S) as client:
+        with pytest.raises(Unavailable) as raised:
+            client.get("mail", survivor.task_id)
+        assert raised.value.reason == "NO_LEADER"
+
+        assert client.get("mail", survivor.task_id, allow_stale=True).state == "scheduled"
+        with pytest.raises(WaitTimeout):
+            client.wait("mail", survivor.task_id, timeout=3 * CATCH_UP_TIMEOUT_S)
+
+
+@pytest.mark.scenario
+def test_wait_of_the_previous_release_outlasts_the_outage(survivor, tmp_path):
+    program = (
+        "import sys, z4sql.client, z4sql.versions; assert z4sql.versions.RELEASE == '0.11.0';"
+        "z4sql.client.Client(sys.argv[1]).wait('mail', sys.argv[2], timeout=30)"
+    )
+    command = [sys.executable, "-c", program, survivor.stale.service_address, survivor.task_id]
+
+    ended = subprocess.run(
+        command, cwd=source_of("0.11.0", tmp_path), capture_output=True, text=True, check=False
+    )
+
+    assert "WaitTimeout" in ended.stderr.splitlines()[-1], ended.stderr
+
+
+def test_failover_fails_no_read_and_a_healed_peer_catches_up(tmp_path):
+    with FaultyCluster(tmp_path) as cluster:
+        start_cluster(cluster)
+        old_leader = cluster.leader()
+        follower, _ = cluster.others(old_leader)
+        with Client(old_leader.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+            client.create("mail")
+
+        with grpc.insecure_channel(follower.service_address) as channel, ThreadPoolExecutor() as threads:
+            request = pb.ListTasksRequest(namespace="mail").SerializeToString()
+
+            def count_tasks():
+                response = channel.unary_unary(Rpc.LIST_TASKS)(request, timeout=HANG_TIMEOUT_S)
+                return len(pb.ListTasksResponse.FromString(response).tasks)
+
+            def has_new_leader():
+                count_tasks()
+                return read_leader_name(follower) not in ("", old_leader.name)
+
+            old_leader.kill()
+            wait_for(has_new_leader, "a new leader")
+            cluster.revive()
+
+            # A read that arrives during an outage waits for its end, and then sees the writes that it missed.
+            set_faults(follower, member_id=follower.name, drop=True)
+            others = [peer.service_address for peer in cluster.others(follower)]
+            with Client(others, rpc_timeout=HANG_TIMEOUT_S) as client:
+                client.create("mail")
+            wait_until_stale(follower)
+
+            waiting = threads.submit(count_tasks)
+            set_faults(follower)
+            assert waiting.result() == 2

@@ -1,0 +1,57 @@
+"""The flags with which a command selects the consistency of its reads."""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING, TypedDict
+
+from z4sql.cli.base.connection import connect, wait_for_leader
+from z4sql.cli.base.errors import CommandError
+
+if TYPE_CHECKING:
+    from z4sql.client import Client
+
+
+class Consistency(TypedDict):
+    """The keyword arguments that select the consistency of a client's read."""
+
+    linearizable: bool
+    allow_stale: bool
+
+
+def add_consistency_flags(parser: argparse.ArgumentParser, *, is_linearizable: bool = False) -> None:
+    """Add ``--linearizable`` and ``--allow-stale``. `is_linearizable` makes the first one the default."""
+    default = "true" if is_linearizable else "a read that may be up to 10s behind"
+    flags = parser.add_mutually_exclusive_group()
+    flags.add_argument(
+        "--linearizable", action="store_true", help=f"see all committed writes (default: {default})"
+    )
+    flags.add_argument(
+        "--allow-stale", action="store_true", help="accept old data from a peer that is cut off or far behind"
+    )
+    parser.set_defaults(is_linearizable_by_default=is_linearizable)
+
+
+def read_consistency(options: argparse.Namespace) -> Consistency:
+    """Return the consistency that the flags of `add_consistency_flags` select."""
+    if options.allow_stale:
+        return Consistency(linearizable=False, allow_stale=True)
+    linearizable = options.linearizable or options.is_linearizable_by_default
+    return Consistency(linearizable=linearizable, allow_stale=False)
+
+
+def connect_for_read(options: argparse.Namespace) -> Client:
+    """Return the command's connected client, after waiting for a leader if its reads need one.
+
+    Raises:
+        CommandError: No endpoint is usable, or a leader is needed and there is none.
+    """
+    client = connect(options)
+    if read_consistency(options)["linearizable"]:
+        try:
+            wait_for_leader(options)
+        except CommandError as error:
+            problem = str(error).removesuffix(".")
+            advice = "To read this peer's old data anyway, pass --allow-stale"
+            raise CommandError(f"{problem}. {advice}", error.code) from None
+    return client

@@ -1,0 +1,136 @@
+"""Tracks when this peer's replica of the task shard was last known to be current.
+
+Contact with a leader proves nothing, because a follower can receive heartbeats while it lacks entries or is
+slow to apply them. The peer therefore starts a *probe*, a linearizable read of its own, every second by
+default. When it completes, the replica has every write that was acknowledged before it started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import Final
+
+from grpc import StatusCode
+
+from raftcore import Host, Index, RaftError
+from z4sql.server.cluster.peer_state import PeerState
+from z4sql.server.rpc.errors import NO_LEADER, CallError
+from z4sql.server.rpc.forwarding import TIMEOUT_S
+from z4sql.server.rpc.methods import CallHeaders, require_open
+from z4sql.times import format_duration
+
+_MAX_LAG_S: Final = 10.0
+_MAX_LAG_ELECTION_TIMEOUTS: Final = 5
+_PROBES_PER_MAX_LAG: Final = 10
+_RETRY_INTERVAL_S: Final = 0.1
+"""The interval of the probes while the replica is not recent, in seconds."""
+_MAX_PENDING_PROBES: Final = 256
+_RESPONSE_MARGIN_S: Final = 0.8
+"""How long before its deadline a read stops waiting, in seconds, so that its client can try another peer."""
+
+
+class Recency:
+    """Decides whether this peer may serve a read with the consistency ``recent``."""
+
+    def __init__(self, host: Host, state: PeerState) -> None:
+        self._host = host
+        self._state = state
+        election_timeout_s = host.config.core.election_timeout_us / 1_000_000
+        self._max_lag_s = max(_MAX_LAG_S, _MAX_LAG_ELECTION_TIMEOUTS * election_timeout_s)
+        self._interval_s = self._max_lag_s / _PROBES_PER_MAX_LAG
+        self._current_at_s = -math.inf
+        """The `time.monotonic` time at which the latest successful probe started."""
+        self._pending_probes = 0
+        self._confirmed = asyncio.Event()
+
+    @property
+    def recent_until_s(self) -> float:
+        """The `time.monotonic` time until which the replica's present state counts as recent."""
+        return self._current_at_s + self._max_lag_s
+
+    @property
+    def is_recent(self) -> bool:
+        return time.monotonic() <= self.recent_until_s
+
+    @property
+    def lag_ms(self) -> int:
+        """How far the replica may be behind the cluster, or 0 while the probes succeed as usual.
+
+        If no probe has succeeded since startup, this is the age of the replica's newest write.
+        """
+        if self._current_at_s == -math.inf:
+            return self._measure_write_age_us() // 1000
+
+        lag_s = time.monotonic() - self._current_at_s
+        return round(lag_s * 1000) if lag_s > 2 * self._interval_s else 0
+
+    def describe_lag(self) -> str:
+        """Return a sentence, without its period, that states how old the data of this peer may be."""
+        lag = format_duration(timedelta(seconds=math.ceil(self.lag_ms / 1000)))
+        return f"{self._host.config.name} cannot confirm that its data is current, and may be {lag} behind"
+
+    async def run(self) -> None:
+        """Probe the replica periodically until canceled."""
+        while True:
+            self._start_probe()
+            await asyncio.sleep(self._interval_s if self.is_recent else _RETRY_INTERVAL_S)
+
+    async def require(self, context: CallHeaders) -> None:
+        """Wait until the replica is recent, for as long as the deadline of the call allows.
+
+        Raises:
+            CallError: UNAVAILABLE if the replica does not catch up in time, or if this peer has none.
+        """
+        if self.is_recent:
+            return
+        require_open(self._state.reader())
+
+        left_s = context.time_remaining()
+        if left_s is None:
+            left_s = TIMEOUT_S
+        wait_s = max(left_s - _RESPONSE_MARGIN_S, left_s / 2)
+
+        self._start_probe()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while not self.is_recent:
+                    self._confirmed.clear()
+                    await self._confirmed.wait()
+
+        if not self.is_recent:
+            raise CallError(
+                StatusCode.UNAVAILABLE,
+                f"{self.describe_lag()}. Retry, or use another peer. To read the old data anyway, set "
+                "allow_stale (z4t: --allow-stale)",
+                reason=NO_LEADER,
+            )
+
+    def _start_probe(self) -> None:
+        # Probes overlap, so that a slow or lost one does not delay the next.
+        if self._pending_probes == _MAX_PENDING_PROBES:
+            return
+
+        self._pending_probes += 1
+        try:
+            self._host.read(partial(self._on_probe_done, time.monotonic()))
+        except RaftError:
+            self._pending_probes -= 1
+
+    def _on_probe_done(self, started_s: float, result: Index | RaftError) -> None:
+        self._pending_probes -= 1
+        if not isinstance(result, RaftError):
+            self._current_at_s = max(self._current_at_s, started_s)
+            self._confirmed.set()
+
+    def _measure_write_age_us(self) -> int:
+        newest_us = self._state.applied_monotonic_us()
+        if not newest_us:
+            return 0
+
+        written_at_us = self._state.clock().to_wall_clock(newest_us)
+        return max(0, self._host.time.clocks.wall_us() - written_at_us)

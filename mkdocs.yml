@@ -57,7 +57,6 @@ nav:
           - how-to/write-typed-tasks.md
           - how-to/delay-move-and-cancel-tasks.md
           - how-to/handle-failures-and-retries.md
-          - how-to/manage-reminders.md
           - how-to/reminder-recipes.md
           - how-to/run-a-worker.md
           - how-to/run-many-tasks-quickly.md

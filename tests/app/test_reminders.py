@@ -34,7 +34,7 @@ from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
-GUIDE = Page(DOCS / "how-to" / "manage-reminders.md")
+GUIDE = Page(DOCS / "how-to" / "delay-move-and-cancel-tasks.md")
 RECIPES = Page(DOCS / "how-to" / "reminder-recipes.md")
 SCHEDULES_GUIDE = Page(DOCS / "how-to" / "schedule-recurring-tasks.md")
 DAY = timedelta(days=1)

@@ -22,7 +22,7 @@ from z4sql.proto.rpcs import Rpc
 
 _REMINDERS, _RECIPES, _CELERY, _DJANGO = (
     Page(DOCS / "how-to" / f"{name}.md")
-    for name in ("manage-reminders", "reminder-recipes", "run-celery-on-z4", "use-django")
+    for name in ("delay-move-and-cancel-tasks", "reminder-recipes", "run-celery-on-z4", "use-django")
 )
 _NORA = "nora@example.com"
 _REVOKE = """
@@ -51,8 +51,8 @@ def _run_reminder_examples(z4: CountedCluster) -> Iterator[Any]:
         changes.setenv("Z4_ENDPOINT", z4.address)
         changes.setitem(sys.modules, "clinic", module)
 
-        # The tutorial's last program enqueues a due reminder, which needs a worker.
-        *tutorial, _ = _REMINDERS.find_examples("python")
+        # The reminder with a short delay needs a worker.
+        tutorial = [block for block in _REMINDERS.find_examples("python") if "delay=" not in block.code]
         _, *recipes = _RECIPES.find_file_blocks("clinic.py")
         with z4.measure():
             for block in tutorial + recipes:

@@ -25,9 +25,13 @@ CREATE TABLE z4_outbox (
     unique_for interval
         CHECK (unique_for IS NULL OR unique_key <> '' IS TRUE AND unique_for BETWEEN '0' AND '10 years'),
     on_existing text CHECK (on_existing IS NULL OR unique_key <> '' IS TRUE),
-    -- The reason why the cluster rejected the task. To retry, correct the row and set this column to NULL.
-    error text
+    -- The reason why the cluster refused the task. To retry, correct the row and set this column to NULL.
+    error text,
+    -- The time at which the relay retries a refused row by itself, or NULL if the row needs a correction.
+    retry_at timestamptz
 );
+
+CREATE INDEX z4_outbox_refused ON z4_outbox (retry_at) WHERE error IS NOT NULL;
 
 -- Notifies the relay of new rows. Without this trigger, the relay polls every five seconds.
 CREATE FUNCTION z4_outbox_written() RETURNS trigger LANGUAGE plpgsql AS

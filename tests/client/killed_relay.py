@@ -15,7 +15,7 @@ import psycopg
 from z4sql.client import Client
 
 RELAY = Path(__file__).resolve().parents[2] / "examples" / "outbox" / "relay.py"
-STEPS = 14
+STEPS = 16
 """The number of points at which the relay can be killed.
 
 There is one before and one after each operation that the relay needs to connect and to process one batch.

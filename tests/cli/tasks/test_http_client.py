@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import gzip
+import re
+import socket
 import ssl
 import threading
 import time
@@ -10,6 +12,7 @@ from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count
@@ -22,6 +25,7 @@ from tests.cli.tasks.endpoints import create_endpoint
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.cli.base.errors import CommandError
+from z4sql.cli.tasks import throttle
 from z4sql.cli.tasks.throttle import Throttle
 from z4sql.client import Retry, Snooze, Task, Worker, current_attempt
 from z4sql.proto import z4_pb2 as pb
@@ -43,6 +47,7 @@ RESPONSES = {
     "echo": (401, {}, b"unknown key sesame-2"),
     "busy": (429, {"retry-after": "600"}, b""),
     "down": (502, {"retry-after": "600"}, b""),
+    **{str(status): (status, {}, b"") for status in (413, 429, 500, 502, 503, 504)},
 }
 
 
@@ -66,6 +71,10 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         self.server.requests.append((self.path, {k.lower(): v for k, v in self.headers.items()}))
+        self.close_connection = self.path in ("/413", "/crash")
+        if self.path == "/crash":
+            return
+
         status, headers, body = RESPONSES[self.path.rpartition("/")[2]]
         self.send_response(status)
         for name, value in {"content-length": str(len(body)), **headers}.items():
@@ -142,7 +151,65 @@ def test_custom_ca_and_client_certificate_are_used(server: Server, tmp_path: Pat
     url, flags = f"https://{server.address}/ok", ("--endpoint-cert", certificate, "--endpoint-key", key)
     with pytest.raises(Snooze):
         create_endpoint(url, *flags).post(TASK)
+    with pytest.raises(Snooze, match="ALERT"):
+        create_endpoint(url, "--endpoint-ca", ca).post(TASK)
     assert create_endpoint(url, "--endpoint-ca", ca, *flags).post(TASK) == b"thanks"
+
+
+def test_large_body_that_is_rejected_unread_uses_an_attempt(server: Server, tmp_path: Path) -> None:
+    create_certificates(tmp_path, ["a"], ["127.0.0.1"])
+    server.tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    server.tls.load_cert_chain(tmp_path / "a.crt", tmp_path / "a.key")
+    server.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    # The buffers of the loopback interface would absorb a smaller body.
+    large = replace(TASK, payload=bytes(32 << 20), metadata={"content-type": "image/png"})
+    endpoint = create_endpoint(f"https://{server.address}/413", "--endpoint-ca", tmp_path / "ca.crt")
+    with pytest.raises(Retry, match="HTTP 413"):
+        endpoint.post(large)
+
+
+@pytest.mark.parametrize(
+    ("path", "verdict", "pauses"),
+    [
+        *((path, Snooze, 2) for path in ("429", "503")),
+        *((path, Retry, 2) for path in ("502", "504", "crash")),
+        ("500", Retry, 0),
+    ],
+)
+def test_only_the_first_refusal_of_a_task_pauses_the_others(
+    server: Server,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    path: str,
+    verdict: type[Exception],
+    pauses: int,
+) -> None:
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(throttle, "time", clock)
+    endpoint = create_endpoint(f"http://{server.address}/{path}")
+
+    verdicts = []
+    for task_id, now_s in (("a", 10), ("a", 20), ("a", 30), ("a", 50), ("a", 9_000), ("b", 9_010)):
+        clock.now_s = now_s
+        with pytest.raises(verdict) as raised:
+            endpoint.post(replace(TASK, id=task_id))
+        verdicts.append(raised.value)
+
+    # The repeated refusals neither extend the backoff nor count as a recovery.
+    assert re.findall(r"pausing for (\d+) s", capsys.readouterr().err) == ["1", "2"][:pauses]
+    if verdict is Snooze:
+        delays_s = [one.delay and one.delay.total_seconds() for one in verdicts]
+        assert delays_s == [None, 10, 20, 40, 300, None]
+
+
+def test_webhook_id_changes_only_with_the_task_or_its_payload(server: Server) -> None:
+    for changes in ({}, {"attempts": 2}, {"payload": b"new"}, {"id": "b"}):
+        create_endpoint(f"http://{server.address}/ok").post(replace(TASK, **changes))
+
+    first, retried, replaced, other = (headers["webhook-id"] for _, headers in server.requests)
+    assert first == retried and len({first, replaced, other}) == 3
+    assert [headers["z4-task-id"] for _, headers in server.requests] == ["a", "a", "a", "b"]
 
 
 def test_status_decides_the_outcome_whatever_the_body_is(server: Server) -> None:

@@ -60,7 +60,7 @@ class Hook(BaseHTTPRequestHandler):
         }
         metadata = json.loads(self.headers.get("z4-metadata", "{}"))
         assert metadata == ({} if message == "much" else {"ort": "Köln", "content-type": "Köln"})
-        self.server.ids.append(self.headers["webhook-id"])
+        self.server.ids.append(self.headers["z4-task-id"])
         if message == "later" and self.server.delayed >= 3:
             message = "ok"
         self.server.delayed += message == "later"

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import logging
 import ssl
 import time
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes, urljoin, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
@@ -32,6 +33,24 @@ class Response(NamedTuple):
     headers: Mapping[str, str]
     body: bytes
     is_complete: bool
+
+
+class Unreachable(HTTPError):
+    """The connection or its TLS handshake has failed, so the endpoint has not received the request."""
+
+
+class _TlsSocket(ssl.SSLSocket):
+    """A socket from which urllib3 still reads the response if the server has closed it during the request.
+
+    A server may respond with 413 without reading the body. urllib3 expects `BrokenPipeError` in that case,
+    but some versions of Python raise `ssl.SSLEOFError`.
+    """
+
+    def sendall(self, data: Any, flags: int = 0) -> None:
+        try:
+            super().sendall(data, flags)
+        except ssl.SSLEOFError as error:
+            raise BrokenPipeError(errno.EPIPE, str(error)) from None
 
 
 class HttpClient:
@@ -79,21 +98,14 @@ class HttpClient:
         A redirect is followed only if it keeps the method and the origin, so credentials reach no other host.
 
         Raises:
-            HTTPError: If there is no response.
+            Unreachable: If the endpoint has not received the request.
+            HTTPError: If it may have received the request, but there is no response.
         """
         url = self._url
         deadline_s = time.monotonic() + self._timeout_s
         for _ in range(_MAX_REDIRECTS + 1):
             timeout_s = max(deadline_s - time.monotonic(), _MIN_TIMEOUT_S)
-            raw = self._pool.request(
-                "POST",
-                url,
-                body=body,
-                headers={**self._headers, **headers},
-                timeout=urllib3.Timeout(total=timeout_s),
-                redirect=False,
-                preload_content=False,
-            )
+            raw = self._request(url, body, headers, timeout_s)
             response = _read_response(raw, max_bytes, deadline_s)
 
             # Only these two redirects keep the method and the body.
@@ -106,6 +118,38 @@ class HttpClient:
             if not _is_same_origin(url, self._url):
                 break
         return response
+
+    def _request(
+        self, url: str, body: bytes, headers: Mapping[str, str], timeout_s: float
+    ) -> urllib3.BaseHTTPResponse:
+        # urllib3 raises the same errors before and after it has connected, but reads the body only afterward.
+        has_connected = False
+
+        def read_body() -> Iterator[bytes]:
+            nonlocal has_connected
+            has_connected = True
+            yield body
+
+        try:
+            return self._pool.request(
+                "POST",
+                url,
+                body=read_body(),
+                headers={**self._headers, **headers, "content-length": str(len(body))},
+                timeout=urllib3.Timeout(total=timeout_s),
+                redirect=False,
+                preload_content=False,
+            )
+        except HTTPError as problem:
+            if not has_connected or _is_tls_alert(problem):
+                raise Unreachable(str(problem)) from None
+            raise
+
+
+def _is_tls_alert(problem: HTTPError) -> bool:
+    """Return True for an alert. With TLS 1.3, the rejection of a client certificate follows the request."""
+    causes = (cause for cause in problem.args if isinstance(cause, ssl.SSLError))
+    return any("_ALERT_" in (cause.reason or "") for cause in causes)
 
 
 def _is_same_origin(url: str, other_url: str) -> bool:
@@ -171,6 +215,7 @@ def _load_tls(options: argparse.Namespace) -> ssl.SSLContext:
     flags = "--endpoint-ca"  # An error names the flags of the files that are being loaded.
     try:
         context = ssl.create_default_context(cafile=options.endpoint_ca)
+        context.sslsocket_class = _TlsSocket
         if options.endpoint_ca:
             # Since Python 3.13, this flag rejects the CAs that OpenSSL creates by default.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT

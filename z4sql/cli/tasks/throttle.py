@@ -1,4 +1,4 @@
-"""Slows down all requests of ``z4 push`` while its endpoint is overloaded or unreachable."""
+"""Slows down ``z4 push`` while its endpoint is overloaded or unreachable, or refuses single tasks."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ _FIRST_GAP_S: Final = 0.5
 """The interval between the first two requests after a pause, in seconds."""
 _GAP_FACTOR: Final = 0.8
 _MIN_GAP_S: Final = 0.001
+_MAX_REFUSED_TASKS: Final = 10_000
+_MAX_TASK_DELAY_S: Final = 300.0
 
 
 class Throttle:
@@ -66,14 +68,15 @@ class Throttle:
             self._next_start_s = started_s + self._gap_s
             return started_s
 
-    def release(self, started_s: float) -> None:
+    def release(self, started_s: float, *, is_normal: bool = True) -> None:
         """Record that a request has finished, and raise the request rate if the endpoint seems healthy.
 
-        `started_s` is the result of `acquire`. The rate is not raised if `pause` was called after that time.
+        `started_s` is the result of `acquire`. The rate is not raised if `pause` was called after that time,
+        or unless the response `is_normal`, which means that it is no sign of overload.
         """
         with self._changed:
             self._in_flight -= 1
-            if started_s > self._paused_at_s:
+            if is_normal and started_s > self._paused_at_s:
                 self._backoff_s = 0.0
                 self._window = min(self._window + 1, self._concurrency)
                 if self._gap_s > _MIN_GAP_S:
@@ -105,3 +108,37 @@ class Throttle:
             self._window = 1
             self._gap_s = _FIRST_GAP_S
             return is_new
+
+
+class RefusedTasks:
+    """The tasks whose last request got a sign of overload. Instances are thread-safe.
+
+    If the same task gets such a sign again, the task itself may be the cause, so the others need not pause.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._first_refused_s: dict[str, float] = {}
+
+    def __contains__(self, task_id: str) -> bool:
+        return task_id in self._first_refused_s
+
+    def add(self, task_id: str) -> float | None:
+        """Record a refusal. Return None for a task's first one, and otherwise the task's delay in seconds.
+
+        The delay is the time since the first refusal, so it doubles each time.
+        """
+        now_s = time.monotonic()
+        with self._lock:
+            if task_id in self._first_refused_s:
+                return min(now_s - self._first_refused_s[task_id], _MAX_TASK_DELAY_S)
+
+            self._first_refused_s[task_id] = now_s
+            if len(self._first_refused_s) > _MAX_REFUSED_TASKS:
+                oldest_id = next(iter(self._first_refused_s))
+                del self._first_refused_s[oldest_id]
+            return None
+
+    def discard(self, task_id: str) -> None:
+        with self._lock:
+            self._first_refused_s.pop(task_id, None)

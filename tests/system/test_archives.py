@@ -346,16 +346,17 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
         # A failing namespace does not block the others. An unwritable location is not recorded, so retention
         # does not wait for it.
         (tmp_path / "file").touch()
+        assert "stopped archiving '*'" in run("z4", *archive, "--disable").stdout
+        assert run("z4", *archive, "--once", "mail").returncode == 0
         cluster.client.cancel("other", cluster.client.create("other", delay=timedelta(hours=1)))
         assert run("z4", "archive", "--to", str(tmp_path / "file" / "no"), "--once", "other").returncode == 1
         elsewhere = run("z4", "archive", "--to", str(tmp_path / "other"), "--once")
         assert elsewhere.returncode == 1 and "'mail' is already archived to 'file://" in elsewhere.stderr
         assert "1 task in namespace=other/day=" in elsewhere.stdout
+        assert run("z4", "archive", "--to", str(tmp_path / "other"), "--disable").returncode == 0
+        assert run("z4", *archive, "--once", "mail", "n*").returncode == 0
         mail, new = cluster.client.namespaces.get("mail"), cluster.client.namespaces.set("new")
-        assert mail.archive == f"file://{tmp_path}/archive" and (new.archive, new.archived_until) == (
-            "",
-            None,
-        )
+        assert mail.archive == new.archive == f"file://{tmp_path}/archive" and new.archived_until is None
         assert mail.archived_until is not None and mail.archived_until > mail.created_at
         displayed = run("z4t", "namespace", "get", "mail").stdout
         assert f"{mail.archived_until:%Y-%m-%dT%H:%M:%S}" in displayed and f"in {mail.archive}" in displayed
@@ -365,10 +366,10 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
         ):
             cursor.execute("SET SESSION z4_consistency = 'linearizable'")
             cursor.execute(
-                "SELECT archive, archived_until FROM namespaces WHERE name <> 'other' ORDER BY name"
+                "SELECT archive, archived_until FROM namespaces WHERE name IN ('mail', 'new') ORDER BY name"
             )
             until = mail.archived_until.replace(tzinfo=None)
-            assert cursor.fetchall() == ((mail.archive, until), (None, None))
+            assert cursor.fetchall() == ((mail.archive, until), (mail.archive, None))
         # Archiving that is ended and restarted at the same location resumes after the existing rows.
         for _ in range(2):
             cluster.client.cancel("mail", cluster.client.create("mail", delay=timedelta(hours=1)))

@@ -13,6 +13,7 @@ This module requires the optional package ``deltalake``.
 
 from __future__ import annotations
 
+import os
 import struct
 import uuid
 from collections import Counter
@@ -87,6 +88,9 @@ def _translate_location(location: str) -> tuple[str, dict[str, str]]:
         if url.username:
             options["aws_access_key_id"] = unquote(url.username)
             options["aws_secret_access_key"] = unquote(url.password or "")
+        elif "AWS_ACCESS_KEY_ID" not in os.environ:
+            # With a custom endpoint, deltalake would otherwise ignore the credentials file.
+            options["AWS_FORCE_CREDENTIAL_LOAD"] = "true"
         if "region" in query:
             options["aws_region"] = query["region"]
         if endpoint := query.get("endpoint_override"):
@@ -358,6 +362,7 @@ class DeltaDestination(Destination):
                 "use an empty location"
             )
 
+        self._create_root()
         url, options = _translate_location(self._secret_location)
         self._table = DeltaTable.create(
             url,

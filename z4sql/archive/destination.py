@@ -85,10 +85,16 @@ class Destination:
         self.write(path).close()
         self.files.delete_file(str(self._resolve(path)))
 
+    def _create_root(self) -> None:
+        """Create a missing local directory so that only its owner can read the payloads in it."""
+        if self._is_local:
+            os.makedirs(self.root, mode=0o700, exist_ok=True)
+
     def write(self, path: str) -> Any:
         """Create the temporary file `path` and return its output stream."""
         full_path = self._resolve(path)
         if self._is_local:
+            self._create_root()
             self.files.create_dir(str(full_path.parent), recursive=True)
         return self.files.open_output_stream(str(full_path))
 

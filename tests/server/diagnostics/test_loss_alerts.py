@@ -10,7 +10,9 @@ from z4sql.server.diagnostics.alerts import Alert
 from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
 from z4sql.server.diagnostics.namespaces import FirstDueCache, read_namespaces
 from z4sql.server.diagnostics.wording import format_time
+from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.formats.keys import time_bytes
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
@@ -87,3 +89,21 @@ def test_alert_names_the_paused_key_with_the_oldest_task_after_a_day(tmp_path: P
     state.log.wall_us += 6 * HOUR_US
     (alert,) = state.list_alerts()
     assert "limit key 'm', and 2 other such keys" in alert.text
+
+
+def test_archive_is_reported_only_while_it_delays_a_deletion(tmp_path: Path) -> None:
+    state = State(tmp_path)
+    for name in ("waiting", "archived", "plain"):
+        state.kill(name, 1)
+    state.log.wall_us += 1
+    for name, after in (("waiting", b""), ("archived", time_bytes(state.log.monotonic_us))):
+        archive = pb.Archive(location="s3://old tasks", after=after)
+        state.execute(state.log.builder.set_archive(name, 0, archive))
+
+    state.log.wall_us += 25 * HOUR_US
+    assert state.list_alerts() == []
+
+    state.log.wall_us += 2 * HOUR_US
+    (alert,) = state.list_alerts()
+    assert alert.about == "waiting" and "`z4 archive --to 's3://old tasks' --disable`" in alert.text
+    assert state.list_alerts("archived") == []

@@ -45,7 +45,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         "names",
         nargs="*",
         metavar="NAMESPACE",
-        help="namespaces to archive (default: all, including any created later)",
+        help="namespaces or PREFIX* patterns to archive (default: all, including any created later)",
     )
     parser.add_argument(
         "--to",
@@ -214,7 +214,7 @@ async def _disable(names: list[str], archiver: Archiver) -> int:
 
     has_stopped = False
     has_skipped = False
-    for namespace in names or await archiver.namespaces():
+    for namespace in await archiver.namespaces(names):
         try:
             if await archiver.end(namespace):
                 has_stopped = True
@@ -244,7 +244,15 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
     """
     exit_code = OK
     next_run_s = math.inf if options.once else time.monotonic() + options.every.total_seconds()
-    waiting = deque(options.names or await archiver.namespaces())
+
+    # This precedes the listing, so that each namespace is either listed or inherits the archive.
+    for pattern in await archiver.find_patterns(options.names):
+        try:
+            await archiver.reserve(pattern)
+        except Exception as problem:
+            exit_code = _report_failure(pattern, problem, exit_code)
+
+    waiting = deque(await archiver.namespaces(options.names))
     while waiting and not stopping.is_set():
         namespace = waiting.popleft()
         try:
@@ -254,17 +262,21 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
                 waiting.append(namespace)
         except Exception as problem:
             # A tenant controls its tasks and its archive record, so no error may end the run.
-            if isinstance(problem, NotFound) and not options.names:
+            if isinstance(problem, NotFound) and namespace not in options.names:
                 continue  # The namespace was deleted after it was listed.
-            print(f"z4 archive: namespace {namespace!r}: {problem}", file=sys.stderr, flush=True)
-            if exit_code == OK:
-                exit_code = choose_exit_code(problem)
+            exit_code = _report_failure(namespace, problem, exit_code)
 
     if not stopping.is_set():
         compacted_days = await asyncio.to_thread(archiver.destination.compact)
         for day in compacted_days:
             _report(f"compacted the archive files for {day}")
     return exit_code
+
+
+def _report_failure(namespace: str, problem: Exception, exit_code: int) -> int:
+    """Print the error of one namespace, and return the exit code of the run's first failure."""
+    print(f"z4 archive: namespace {namespace!r}: {problem}", file=sys.stderr, flush=True)
+    return choose_exit_code(problem) if exit_code == OK else exit_code
 
 
 async def _archive_periodically(options: argparse.Namespace, connection: GrpcConnection) -> None:

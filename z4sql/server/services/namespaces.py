@@ -10,6 +10,7 @@ from typing import Final
 
 from grpc import StatusCode
 
+from z4sql.access.users import EVERYTHING
 from z4sql.fairness.time_slices import TimeSliced
 from z4sql.patterns import is_pattern, matches_pattern
 from z4sql.proto import z4_pb2 as pb
@@ -23,7 +24,14 @@ from z4sql.server.rpc.errors import (
     namespace_not_found,
 )
 from z4sql.server.rpc.messages import namespace_message, set_timestamp, timestamp_us
-from z4sql.server.rpc.methods import Context, Methods, can_access, reject_pattern, require_open
+from z4sql.server.rpc.methods import (
+    AuthorizedContext,
+    Context,
+    Methods,
+    can_access,
+    reject_pattern,
+    require_open,
+)
 from z4sql.server.rpc.paging import build_page, page_limit
 from z4sql.server.services.context import ServiceContext
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
@@ -223,7 +231,10 @@ class Namespaces:
         async for message in TimeSliced(namespaces):
             message.due_tasks = await self._count_due(message.id, deadline_s)
 
-        return pb.ListNamespacesResponse(namespaces=namespaces, next_page_token=token)
+        grant = context.admitted.grant if isinstance(context, AuthorizedContext) else EVERYTHING
+        return pb.ListNamespacesResponse(
+            namespaces=namespaces, next_page_token=token, granted_patterns=grant.patterns
+        )
 
     def _message(self, name: str, settings: NamespaceSettings) -> pb.Namespace:
         """Build the Namespace message from `settings` and the local task counts and archive status."""

@@ -282,10 +282,18 @@ def _restrict(name: bytes, settings: NamespaceSettings) -> NamespaceSettings:
 class NamespaceTable:
     """The state machine's table of namespace settings, including changes that are not written yet.
 
-    Each namespace name starts with a length byte, as in storage keys.
+    Each namespace name starts with a length byte, as in storage keys. ``on_inherit`` is called with each new
+    namespace that gets its settings from a pattern, and with that pattern.
     """
 
-    def __init__(self, effects: Effects, quotas: QuotaTable, history: HistoryTable) -> None:
+    def __init__(
+        self,
+        effects: Effects,
+        quotas: QuotaTable,
+        history: HistoryTable,
+        on_inherit: Callable[[bytes, bytes], None],
+    ) -> None:
+        self._on_inherit = on_inherit
         self._history = history
         self._quotas = quotas
         self._effects = effects
@@ -433,6 +441,8 @@ class NamespaceTable:
         batch.put(NAMESPACE + name, encoded or encode_settings(settings))
         if name not in self._known:
             self._quotas.count_records(NAMESPACE + name, 1)
+            if pattern := self._find_pattern(name):
+                self._on_inherit(name, pattern)
 
         self._add_name(name)
         self._unwritten[name] = settings

@@ -15,7 +15,6 @@ from z4sql.server.delivery.queues.collection import DueQueues
 from z4sql.tasks.formats.keys import namespace_prefix
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.due import cursor_before
-from z4sql.tasks.tables.archives import position_us, read_archive_progress
 from z4sql.tasks.tables.namespaces import NamespaceSettings
 
 _DUES_PER_STEP: Final = 256
@@ -68,18 +67,12 @@ class PeriodicChecks:
     def _check_archive(self, name: str, settings: NamespaceSettings) -> None:
         """Log a warning if a namespace's old tasks cannot be deleted because archiving has fallen behind."""
         context = self._context
-        archive = read_archive_progress(context.store, namespace_prefix(name.encode()))
+        archive = context.reader.archive(name)
         if archive is None:
             return
 
-        max_lag_s = settings.retention_seconds + _ARCHIVE_LATE_S
-        lag_s = (context.builder.stamp_us() - position_us(archive.after)) // 1_000_000
-        if archive.after and lag_s < max_lag_s:
-            return
-
-        # An old position is a problem only if a task is waiting to be deleted.
-        until_us = context.builder.stamp_us() - max_lag_s * 1_000_000
-        if context.finished.finished_before(name.encode(), until_us, 1):
+        before_us = context.builder.stamp_us() - (settings.retention_seconds + _ARCHIVE_LATE_S) * 1_000_000
+        if context.reader.find_unarchived_us(name, archive, before_us) is not None:
             _log.warning("retention_waits_for_archive", namespace=name, location=archive.location)
 
     async def _check_missed(self, name: str) -> float:

@@ -898,12 +898,13 @@ def test_unknown_namespace_is_reported_as_not_found_instead_of_empty(run: Run, c
         ["dead", "redrive", "mispelt", "--all", "--yes"],
         ["namespace", "purge", "mispelt", "--yes"],
         ["namespace", "resume", "mispelt"],
+        ["namespace", "pause", "mispelt"],
     ):
         code, out, err = run(*command)
         assert (code, out) == (3, "") and err.startswith("z4t: namespace not found: 'mispelt'"), command
     code, _, err = run("task", "list", "mispelt.*", "-m", "customer=1")
     assert code == 3 and "z4t: no namespace matches 'mispelt.*'" in err
-    code, _, err = run("namespace", "pause", "mispelt", "--for", "1h")
+    code, _, err = run("namespace", "pause", "mispelt", "--for", "1h", "--create")
     assert (code, err) == (0, "z4t: created namespace 'mispelt'\n")
     code, _, err = run("namespace", "set", "mispelt", "--max-attempts", "5")
     assert (code, err) == (0, "")

@@ -133,6 +133,8 @@ def test_changes_and_exports_need_a_namespace(cluster, dead_ids, line):
         ("task list shop.send_reciept", "shop.send_receipt"),
         ("task get shop.send_reciept 4003NPD1EW7TK0000000000000", "shop.send_receipt"),
         ("export shop.send_reciept", "shop.send_receipt"),
+        ("namespace get shop.send_reciept", "shop.send_receipt"),
+        ("namespace delete shop.send_reciept --yes", ""),
         ("dead list shop", "shop.*"),
         ("dead list shpo.*", "shop.*"),
         ("task list unrelated", ""),
@@ -144,3 +146,10 @@ def test_missing_namespace_error_names_the_closest_one_unless_the_command_delete
     result = run_cli("z4t", *line.split())
     advice = f"Did you mean {suggestion!r}?" if suggestion else "run z4t namespace list"
     assert result.returncode == 3 and result.stderr.endswith(f"{advice}\n")
+
+
+def test_pause_of_a_misspelled_namespace_changes_nothing(cluster, dead_ids):
+    before = [namespace.name for namespace in cluster.client.namespaces.list()]
+    result = run_cli("z4t", "namespace", "pause", "shop.send_reciept")
+    assert result.returncode == 3 and "'shop.send_receipt'" in result.stderr and "--create" in result.stderr
+    assert [namespace.name for namespace in cluster.client.namespaces.list()] == before

@@ -327,7 +327,7 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
         assert rows == [(payload, '{"k": "\u00fc"}', "scheduled") for payload in payloads]
         lines = (tmp_path / "tasks.jsonl").read_text().splitlines()
         assert [json.loads(line).get("payload") for line in lines] == ["text", None, 'a, "b"\n']
-        displayed = list(csv.DictReader((tmp_path / "tasks.csv").open(newline="")))
+        displayed = list(csv.DictReader((tmp_path / "tasks.csv").open(encoding="utf-8-sig", newline="")))
         assert [(row["payload"], row["payload_base64"]) for row in displayed] == [
             ("text", ""),
             ("", "/w=="),

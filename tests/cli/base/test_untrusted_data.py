@@ -87,6 +87,17 @@ def test_csv_export_quotes_formulas(cluster: TestCluster) -> None:
     assert cells == {*(f"'{text}" for text in formulas), *harmless}
 
 
+def test_csv_export_is_marked_as_utf_8_whatever_the_case_of_its_suffix(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
+    cluster.client.create("accents", payload="Zoë".encode())
+    path = tmp_path / "TASKS.CSV"
+    assert run_cli("z4t", "-t", cluster.address, "export", "accents", path).returncode == 0
+
+    text = path.read_text(encoding="utf-8")
+    assert text.startswith("\ufeffid,namespace,") and text.count("\ufeff") == 1 and ",Zoë," in text
+
+
 def test_csv_export_does_not_hang_on_a_long_cell_that_resembles_a_number(cluster: TestCluster) -> None:
     text = f"-{'0' * 1_000_000}x"
     cluster.client.create("digits", payload=text.encode())

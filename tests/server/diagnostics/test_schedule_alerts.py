@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from raftcore import Batch
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import EVERYTHING
+from z4sql.server.diagnostics.alerts import OverdueNamespace
 from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
@@ -76,3 +77,18 @@ def test_namespace_with_many_skipping_schedules_does_not_hide_another(tmp_path: 
     namespaces, notes = schedules.list_skipping()
     assert sorted(namespaces) == ["a"] * 11 + ["b"]
     assert notes == ["At most 12 late and 12 skipping schedules are listed."]
+
+
+def test_overdue_task_of_a_schedule_without_a_worker_names_the_command_to_delete_it(tmp_path: Path) -> None:
+    schedules = Schedules(tmp_path)
+    for namespace in ("shop.removed", "shop.busy"):
+        schedules.add(namespace, namespace)
+    now = datetime.fromtimestamp(schedules.log.wall_us / 1e6, UTC)
+    consumers = {"shop.removed": 0, "shop.busy": 1, "shop.unscheduled": 0}
+    overdue = [OverdueNamespace(name, 1, now - timedelta(hours=1), consumers[name], 0) for name in consumers]
+
+    workload = Workload(now, [], overdue, {}, True)
+    alerts, _ = compute_alerts(schedules._reader, EVERYTHING, workload, Activity([], {}, []))
+
+    commands = {alert.about: f"z4t schedule delete {alert.about}" in alert.text for alert in alerts}
+    assert commands == {"shop.removed": True, "shop.busy": False, "shop.unscheduled": False}

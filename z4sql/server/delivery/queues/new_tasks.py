@@ -105,7 +105,6 @@ class NewTaskLeases:
         # These tuples sort in the order of delivery: highest priority first, then earliest due time.
         ready: list[tuple[int, int, Due]] = []
         has_lanes = False
-        has_rate_limited_key = False
         for position in positions:
             record = create.records[position]
             task_key = create.task_keys[position] + SEQUENCE.pack(position)
@@ -123,15 +122,11 @@ class NewTaskLeases:
                 lane = Lane(ns_prefix, lane_name, self._context.store.get(LANE + ns_prefix + lane_name))
                 if lane.heads:
                     continue  # Earlier tasks wait for this group or limit key.
-                if lane.limits(queue.settings()).interval_us:
-                    has_rate_limited_key = True
             ready.append((-priority_of(scheduling_key), due.due_us, due))
 
         if not ready:
             return False
 
         ready.sort()
-        is_leased = queue.lease_new(
-            [due for _, _, due in ready], now, has_rate_limited_key=has_rate_limited_key
-        )
+        is_leased = queue.lease_new([due for _, _, due in ready], now)
         return is_leased and len(ready) == len(positions) and not has_lanes

@@ -160,6 +160,7 @@ def test_large_body_that_is_rejected_unread_uses_an_attempt(server: Server, tmp_
     create_certificates(tmp_path, ["a"], ["127.0.0.1"])
     server.tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     server.tls.load_cert_chain(tmp_path / "a.crt", tmp_path / "a.key")
+    # Closing a connection with unread data discards a response that the server has not sent yet.
     server.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     # The buffers of the loopback interface would absorb a smaller body.
@@ -190,7 +191,7 @@ def test_only_the_first_refusal_of_a_task_pauses_the_others(
     endpoint = create_endpoint(f"http://{server.address}/{path}")
 
     verdicts = []
-    for task_id, now_s in (("a", 10), ("a", 20), ("a", 30), ("a", 50), ("a", 9_000), ("b", 9_010)):
+    for task_id, now_s in (("a", 10), ("a", 20), ("a", 30), ("a", 50), ("a", 9_000), ("b", 9_100)):
         clock.now_s = now_s
         with pytest.raises(verdict) as raised:
             endpoint.post(replace(TASK, id=task_id))

@@ -407,8 +407,8 @@ class Members:
             )
         if hello.cluster_id not in ("", self._context.cluster_id):
             raise MembershipError(
-                f"the peer at {address} belongs to cluster {hello.cluster_id}. Stop it, move its data "
-                "directories aside, and restart it with bootstrap disabled"
+                f"the peer at {address} belongs to cluster {hello.cluster_id}. Stop it, run `z4 reset` on "
+                "it, and restart it"
             )
         return hello
 

@@ -87,7 +87,7 @@ def check_state(
         f"but {parent} contains the state "
         f"of another replica ({others[0].name}). Nothing was changed. Check whether the directories of two "
         "peers are mixed up, and start each peer with its own log and state. If one of them is lost and "
-        "the other peers have a quorum, move both aside and restart"
+        "the other peers have a quorum, run `z4 reset` and restart"
     )
 
 

@@ -121,7 +121,7 @@ def test_first_log_event_reports_the_version_and_data_directory(tmp_path: Path) 
         first = json.loads(serve(tmp_path)[0])
         assert (first["event"], first["version"], first["new"]) == ("peer_starting", RELEASE, new)
         assert first["db_data_dir"] == str(tmp_path / "db")
-        (tmp_path / "peer" / "LOCK").write_text("")
+        (tmp_path / "peer" / "CURRENT").write_text("")
 
 
 @pytest.mark.parametrize(

@@ -211,7 +211,7 @@ def test_restore_rejects_an_invalid_backup_before_writing_anything(
         assert run_cli("z4t", "backup", "verify", file).returncode == 1
         rejected = restored(file, peer)
         assert rejected.returncode == 1
-        assert "nothing was written" in rejected.stderr
+        assert "nothing was changed" in rejected.stderr
         assert not peer.directory.exists()
     later = BackupInfo("9.9.9", "c", "peer1", 1, "2030-01-01", cluster_version=NEWEST + 1)
     with file.open("wb") as target:
@@ -263,7 +263,7 @@ def test_restore_from_a_pipe_is_atomic(cluster: LocalCluster, tmp_path: Path) ->
             assert done.returncode == code, done.stderr
             if code == 0:
                 return
-            assert b"nothing was written" in done.stderr and os.listdir(tmp_path) == ["b"]
+            assert b"nothing was changed" in done.stderr and os.listdir(tmp_path) == ["b"]
 
 
 def test_backup_restarts_when_the_connection_is_lost(

@@ -70,7 +70,7 @@ def check_peers_refuse_to_start(release: Release) -> None:
 
 def list_copies(release: Release) -> list[str]:
     """Return the directories with former data on all volumes."""
-    find = "find /var/lib/z4 -maxdepth 1 -name 'before-*'"
+    find = "find /var/lib/z4/db -maxdepth 1 -name 'before-*'"
     return release.run(
         f"set -e; for peer in z4-{{0,1,2}}; do kubectl -n prod exec $peer -- {find}; done"
     ).split()
@@ -128,14 +128,14 @@ def test_mistakes_change_nothing(release: Release, load: Load) -> None:
 def test_failed_restore_restarts_the_unchanged_cluster(release: Release, load: Load) -> None:
     backup = release.take_backup()
     # The job cannot empty its working directory.
-    shell = "kubectl -n prod exec z4-0 -- env -C /var/lib/z4 bash -c"
-    release.run(f"{shell} 'mkdir -p restoring/a && chmod 500 restoring'")
+    shell = "kubectl -n prod exec z4-0 -- env -C /var/lib/z4/db bash -c"
+    release.run(f"{shell} 'mkdir -p unpacked-backup/a && chmod 500 unpacked-backup'")
     release.run(f"{ADMIN} stop")
     restore(release, backup, error="the peers stay stopped")
     release.run(f"{ADMIN} start")
     restore(release, backup, error="3 peers are starting again")
     release.wait_for_voters(3)
-    release.run(f"{shell} 'chmod 700 restoring'")
+    release.run(f"{shell} 'chmod 700 unpacked-backup'")
     load.check()
 
 
@@ -145,11 +145,11 @@ def test_restore_discards_only_later_writes_each_time(release: Release, load: Lo
     assert "is valid" in release.run(find_block("verify BACKUP").replace("BACKUP", backup))
     for _ in range(2):
         later = load.wait_for_more()
-        assert "restored cluster" in restore(release, backup)
+        assert "restored the backup" in restore(release, backup)
         assert load.check(may_lose=range(saved_count, load.count_accepted())) >= set(later)
         release.wait_for_voters(3)
     assert release.read_uids("pvc") == volumes
-    former = "kubectl -n prod exec z4-2 -- find /var/lib/z4 -maxdepth 2 -path '*/before-*/db'"
+    former = "kubectl -n prod exec z4-2 -- find /var/lib/z4 -maxdepth 2 -path '*/db/before-*'"
     assert len(release.run(former).split()) == 2
     release.run(find_block("prod clean"))
     assert not release.run(former)
@@ -160,7 +160,7 @@ def test_abandoned_restore_loses_nothing_even_after_a_rollback(release: Release,
     backup, copies = release.take_backup(), list_copies(release)
     load.wait_for_more()
     # The old cluster still has a majority of the volumes.
-    interrupt_restore(release, backup, "restored cluster")
+    interrupt_restore(release, backup, "restored the backup")
     release.run("helm rollback z4 -n prod")
     check_peers_refuse_to_start(release)
     # The new cluster could now form, because z4-1 is empty.
@@ -171,7 +171,8 @@ def test_abandoned_restore_loses_nothing_even_after_a_rollback(release: Release,
     release.run(f"{ADMIN} abandon 2>&1 | sed '/== abandon/q'")
     release.run(find_block("prod abandon"))
     release.wait_for_voters(3)
-    assert list_copies(release) == copies
+    # Both restored copies of z4-0 were set aside.
+    assert len(list_copies(release)) == len(copies) + 2
     load.check()
 
 
@@ -183,14 +184,15 @@ def test_interrupted_restore_can_be_finished_after_a_failure(release: Release, l
 
     saved_count = load.wait_for_more().stop
     backup, copies = release.take_backup(), list_copies(release)
-    interrupt_restore(release, backup, "restored cluster")
+    interrupt_restore(release, backup, "restored the backup")
     set_shell("/bin/false")
     errors = release.run(f"! {ADMIN} restore {backup} 2>&1")
     assert "the peers stay stopped" in errors and "z4-admin abandon" in errors
     set_shell("/bin/bash")
     restore(release, backup)
     release.wait_for_voters(3)
-    assert len(list_copies(release)) == len(copies) + 3
+    # z4-0 has also kept the first attempt.
+    assert len(list_copies(release)) == len(copies) + 4
     load.check(may_lose=range(saved_count, load.count_accepted()))
 
 
@@ -266,7 +268,7 @@ def test_resizing_applies_to_all_claims_or_none(release: Release, load: Load) ->
         release.read(f"kubectl get storageclass {name} -o jsonpath={{.allowVolumeExpansion}}") == "true"
     )
     assert "already" in release.run(f"{ADMIN} resize 20Gi")
-    interrupt_restore(release, release.take_backup(), "restored cluster")
+    interrupt_restore(release, release.take_backup(), "restored the backup")
     release.run(find_block("resize 40Gi"), error="the claims now have 40Gi" if can_expand else "resize")
     release.run(find_block("prod abandon"))
     before = release.read_uids()

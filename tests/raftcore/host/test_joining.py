@@ -334,7 +334,7 @@ async def test_one_of_two_single_host_clusters_exits_when_they_share_a_join_list
     await hosts.start("peer1", "peer2", "peer3")
     ended = hosts.running["peer1"].fatal
     await until(ended.done)
-    assert "peer2 at" in str(ended.exception()) and "Move the data directory of one" in str(ended.exception())
+    assert "peer2 at" in str(ended.exception()) and "`z4 reset` on the one" in str(ended.exception())
     await hosts.stop("peer1")
     hosts.wipe("peer1")
     await hosts.start("peer1")

@@ -56,6 +56,16 @@ def test_existing_cluster_is_joined_even_when_some_hosts_are_unreachable() -> No
     assert step(A, A, replace(MEMBER, leader="")) == Wait("the cluster of peer2 has no leader")
 
 
+def test_host_that_was_reset_joins_a_cluster_with_data_but_forms_no_empty_one():
+    reset = replace(C, was_reset=True)
+    for own in (A, B, reset):
+        assert "no peer has data, because it was set aside on peer3" in step(own, A, B, reset).reason
+
+    assert step(reset, A, MEMBER, reset) == RequestJoin(("c:1",))
+    restored = replace(reset, has_seed=True)
+    assert step(restored, replace(A, was_reset=True), B, restored) == FormCluster()
+
+
 def test_host_with_restored_state_forms_the_cluster() -> None:
     restored = replace(C, has_seed=True)
     assert step(restored, A, B, restored) == FormCluster()

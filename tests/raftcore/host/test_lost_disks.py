@@ -99,5 +99,5 @@ async def test_host_with_its_own_cluster_cannot_be_added_to_another(peers: list[
     await asyncio.gather(one.start(bootstrap=True), two.start(bootstrap=True))
     await one.until(lambda status: status["role"] == "LEADER")
     await two.until(lambda status: status["role"] == "LEADER")
-    with pytest.raises(CallFailed, match="belongs to cluster .* move its data directories aside"):
+    with pytest.raises(CallFailed, match="belongs to cluster .* run `z4 reset`"):
         await one.call("add", "peer2", two.address, 5)

@@ -8,6 +8,7 @@ import pytest
 
 from tests.cli.runner import run_cli
 from z4sql.access.certificates import create_certificates
+from z4sql.access.tls import TlsFiles, server_context
 from z4sql.access.users import AccessFileError, add_to_file, password_hashes, read_directory
 from z4sql.cli import users
 from z4sql.cli.base.errors import CommandError
@@ -106,3 +107,13 @@ def test_pem_files_lose_only_their_byte_order_marks(tmp_path):
     for path in (tls.ca_file, tls.certificate_file, tls.key_file):
         path.write_bytes(codecs.BOM_UTF8 + path.read_bytes())
     assert read_tls_files(tls) == clean
+
+
+@pytest.mark.parametrize("name", ["peer1.crt", "peer1.key", "ca.crt"])
+def test_peer_names_a_pem_file_in_utf_16(tmp_path, name):
+    create_certificates(tmp_path, ["peer1"], ["localhost"])
+    path = tmp_path / name
+    path.write_text(path.read_text(), encoding="utf-16")
+
+    with pytest.raises(OSError, match=f"{name} .*UTF-8"):
+        server_context(TlsFiles(tmp_path / "peer1.crt", tmp_path / "peer1.key", tmp_path / "ca.crt"))

@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Final
 
 NOT_UTF_8: Final = "the text is not UTF-8; save it as UTF-8"
+NOT_PEM: Final = "is not in PEM format, or is not saved as ASCII or UTF-8"
+PEM_START: Final = b"-----BEGIN "
 
 
 def read_text(path: str | Path) -> str:

@@ -75,7 +75,7 @@ def find_unknown_words(command: list[str]) -> list[str]:
         elif word in _get_subcommands(parser):
             parser = _get_subcommands(parser)[word]
             path.append(parser)
-        elif _get_subcommands(parser) and re.fullmatch(r"[a-z][\w-]*", word):
+        elif _get_subcommands(parser) and word != "help" and re.fullmatch(r"[a-z][\w-]*", word):
             return [word]
     known = _collect_flags(parser).union(*(parent._option_string_actions for parent in path))
     return [flag for flag in FLAG.findall(" ".join(command).partition(" -- ")[0]) if flag not in known]

@@ -22,6 +22,7 @@ import pytest
 from rocksdict import Cache
 
 from raftcore.core.errors import Corrupt, DataLost, DiskFull, Stalled, StorageError
+from raftcore.storage import kv
 from raftcore.storage.kv import Batch, Store, StoreOptions, storage_error
 from tests.system.support.disks import SmallDisk, flip_byte, newest_wal
 from tests.system.support.peers import needs_root
@@ -176,6 +177,32 @@ def test_store_closes_when_only_a_compaction_has_read_its_damage(tmp_path: Path,
     # The lock is released, and the damage is still detected.
     with closing(Store.open(path, wal=wal)) as reopened, pytest.raises(Corrupt):
         list(reopened.read_blocks())
+
+
+@pytest.mark.parametrize("backwards", [False, True])
+def test_transient_read_error_raises_although_the_store_is_written_during_the_scan(
+    store: Store, backwards: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put(store, *(os.urandom(32) for _ in range(5_000)))
+    store.flush()
+    (table,) = store.path.glob("*.sst")
+    intact = table.read_bytes()
+    flip_byte(table, len(intact) // 2)
+
+    # The fault ends before the scan checks whether it has reached its end.
+    require_end = kv._require_end
+
+    def repair_and_require_end(*arguments: Any) -> None:
+        with table.open("r+b") as file:
+            file.write(intact)
+        require_end(*arguments)
+
+    monkeypatch.setattr(kv, "_require_end", repair_and_require_end)
+    keys = store.keys(b"", b"\xff" * 33, backwards=backwards)
+    put(store, b"\xff" * 34)
+
+    with pytest.raises(StorageError):
+        list(keys)
 
 
 def test_checkpoint_opens_read_only_and_read_write(store: Store, tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -111,6 +112,20 @@ def test_snapshot_and_open_scan_do_not_see_later_writes(store: Store) -> None:
     assert view.get(b"a") == b"value of a"
     assert view.get(b"b") is None
     assert list(scan) == [(b"a", b"value of a")]
+
+
+@pytest.mark.parametrize("backwards", [False, True])
+def test_interleaved_scans_of_a_view_equal_scans_from_its_time(store: Store, backwards: bool) -> None:
+    put(store, *(b"%03d" % number for number in range(0, 600, 2)))
+    bounds = [(b"", b"9"), (b"010", b"138"), (b"011", b"401"), (b"100", b"100"), (b"7", b"8")]
+    expected = [list(store.scan(lo, hi, backwards=backwards)) for lo, hi in bounds]
+    view = store.view()
+    put(store, *(b"%03d" % number for number in range(1, 600, 2)))
+
+    scans = [view.scan(lo, hi, backwards=backwards) for lo, hi in bounds]
+
+    assert list(zip_longest(*scans)) == list(zip_longest(*expected))
+    assert view.get(b"001") is None
 
 
 def test_long_scans_see_every_row_while_memory_is_allocated(store: Store) -> None:

@@ -5,7 +5,7 @@ A projection evaluates no expression. Exports rely on it for their speed and the
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -19,7 +19,6 @@ from z4sql.mysql.values.types import Kind
 from z4sql.sql.planner.optimizer import get_clause_value
 from z4sql.sql.planner.plan import Plan, TablePlan
 from z4sql.sql.planner.requests import ScanRequest
-from z4sql.sql.scan.sources.store_scan import TaskSource
 
 _SMALL_RESULT_ROWS: Final = 128
 """The maximum number of rows in a batch that is read on the event loop."""
@@ -57,10 +56,10 @@ class Projection:
         is_filtered = self.request.min_finished_us is not None
         return not is_filtered and len(self.request.ranges) <= _SMALL_RESULT_RANGES and has_few_ids
 
-    def batches(self, source: TaskSource) -> Iterator[pa.RecordBatch]:
-        """Scan ``source`` and yield the result batches, applying the offset and limit."""
+    def batches(self, scan: Callable[[], Iterator[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
+        """Yield the result batches from those of ``scan``, applying the offset and limit."""
         read_rows = 0
-        for batch in source.scan(self.request):
+        for batch in scan():
             # Convert `skip` and `stop`, which count all rows, to indexes in this batch.
             start = max(0, self.skip - read_rows)
             end = batch.num_rows

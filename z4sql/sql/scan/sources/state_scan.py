@@ -30,7 +30,8 @@ from z4sql.sql.catalog.views import View
 from z4sql.sql.planner.requests import AccessPath, ScanRequest
 from z4sql.sql.scan.cache.column_cache import ReplicaView
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.sql.scan.sources.store_scan import MAX_OPEN_RANGES, TaskSource
+from z4sql.sql.scan.sources.ranges import MAX_OPEN_RANGES
+from z4sql.sql.scan.sources.store_scan import TaskSource
 from z4sql.tasks.formats import keys
 from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.formats.keys import TASK

@@ -22,8 +22,8 @@ from tests.sql.service import create_service, run_query
 from tests.tasks.task_log import TaskLog, opened
 from z4sql import arguments
 from z4sql.arguments import format_argument_values
+from z4sql.sql.planner.json_predicates import TERM
 from z4sql.sql.planner.requests import SearchClause, SearchTerm, TermSource
-from z4sql.sql.planner.search_terms import TERM
 from z4sql.sql.planner.value_matches import normalize_value
 from z4sql.sql.scan.columns.substring_search import SubstringSearch
 from z4sql.tasks.formats.model import NewTask

@@ -61,6 +61,9 @@ async def simulate(path, seed):
     await run_history(world, workers)
     await start_backlogs(world, newcomers)
 
+    # The first backlog was alone for a moment, and may fill the prefetch buffers for half a second.
+    await asyncio.sleep(0.6)
+
     # A failed transfer keeps the streams, and with them all that the leader remembers about their past.
     for worker in workers:
         worker.starts.clear()

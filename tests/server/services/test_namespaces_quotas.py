@@ -51,6 +51,12 @@ def test_tenant_cannot_change_or_evade_the_quota_of_a_pattern(peer: PeerProcess)
         assert not list(b.quotas.list())
         assert [quota.namespace for quota in a.quotas.list("a_one.2")] == ["a_one.*"]
 
+        # The usage of this quota includes the other tenants.
+        root.quotas.set("*", max_tasks=1_000_000)
+        assert [quota.namespace for quota in root.quotas.list("a_one.2")] == ["*", "a_one.*"]
+        assert [quota.namespace for quota in a.quotas.list("a_one.2")] == ["a_one.*"]
+        root.quotas.delete("*")
+
         for name in ("a_one.*", "a_one.2"):
             a.namespaces.set(name, max_attempts=3)
             a.namespaces.delete(name)

@@ -152,7 +152,8 @@ class Quotas:
         """Handle ListQuotas.
 
         If the request names a namespace, return the quotas that apply to that namespace, the most general one
-        first. Otherwise, return one page of the quotas that the caller may read.
+        first. Otherwise, return one page of all quotas. Both omit those that the caller may not read, whose
+        usage includes other tenants.
         """
         if request.linearizable:
             await self._forwarding.catch_up(context)
@@ -167,6 +168,7 @@ class Quotas:
             reader = require_open(self._state.reader())
             covering = {quota.name.decode() for quota in reader.quotas_covering(namespace)}
             names = [name for name in quotas if name in covering or matches_pattern(namespace, name)]
+            names = [name for name in names if can_access(context, name)]
 
             # Patterns come before exact names, and a shorter pattern is more general.
             names.sort(key=lambda name: (not is_pattern(name), len(name)))

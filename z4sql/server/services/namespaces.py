@@ -200,6 +200,11 @@ class Namespaces:
         if max_concurrency is None:
             max_concurrency = settings.max_concurrency_per_key
 
+        own_limits = {
+            "max_concurrency": lane.max_concurrency,
+            "rate_limit": lane.rate_limit or None,
+            "burst": lane.burst or None,
+        }
         return pb.Limit(
             namespace=namespace,
             limit_key=limit_key,
@@ -210,6 +215,7 @@ class Namespaces:
             running=lane.running,
             waiting=lane.waiting,
             overrides_defaults=lane.has_own_limits,
+            inherited=[name for name, value in own_limits.items() if value is None],
             group_tasks=group.running + group.waiting,
         )
 

@@ -453,6 +453,15 @@ class Guard:
         self.log.record_login(user.name, host)
         return user, token
 
+    def sign_out(self, metadata: Sequence[tuple[str, str]], address: str) -> None:
+        """Revoke the caller's token if `sign_in` has issued it. A token of the access file remains valid.
+
+        Raises:
+            CallError: UNAUTHENTICATED if the token is invalid.
+        """
+        self.authenticate(metadata, address)
+        self._users.end_session(_bearer_token(metadata) or "")
+
 
 def _decode_basic_credentials(encoded: str) -> tuple[str, str]:
     """Return the user name and password in Base64-encoded ``NAME:PASSWORD``. Both are empty if malformed."""

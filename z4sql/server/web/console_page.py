@@ -1,4 +1,4 @@
-"""Serves the web console at ``/``, and ``GET /v1/session``, which identifies the user and the peer.
+"""Serves the web console at ``/``, and ``/v1/session``, which starts and ends a user's session.
 
 The console's files are public and contain no data. The page fetches its data through the normal API with the
 user's token.
@@ -49,7 +49,7 @@ class Console:
     Args:
         peer: The ID of this peer.
         cluster: The display name of the cluster.
-        recent_hours: How long a finished task stays in the views Errors and Names.
+        recent_hours: How long a finished task counts toward failure rates and run times.
         guard: Authenticates users, or None if authentication is disabled.
     """
 
@@ -73,6 +73,7 @@ class Console:
             Route("/", self._serve_file),
             Route("/console/{release}/{name}", self._serve_file),
             Route("/v1/session", self._serve_session),
+            Route("/v1/session", self._end_session, methods=["DELETE"]),
         )
 
     def _render_index(self) -> bytes:
@@ -114,3 +115,9 @@ class Console:
             if token:
                 session["token"] = token
         return JSONResponse(session, headers={"cache-control": "no-store"})
+
+    async def _end_session(self, request: Request) -> Response:
+        """Revoke the caller's token if it comes from a password login."""
+        if self._guard is not None:
+            self._guard.sign_out(request.headers.items(), address_text(request.scope.get("client")))
+        return JSONResponse({}, headers={"cache-control": "no-store"})

@@ -206,7 +206,7 @@ def test_explain_cites_a_rate_limit_only_when_it_is_exhausted(run: Run, client: 
     client.namespaces.set("rated", rate_limit=0.01, rate_limit_per_key=100)
     first, second = (client.create("rated", limit_key="k") for _ in range(2))
     time.sleep(1.1)
-    assert "no consumer of 'rated' is connected" in run("task", "explain", "rated", first)[1]
+    assert "no worker of 'rated' is connected" in run("task", "explain", "rated", first)[1]
     with client.consume("rated", limit=1) as tasks:
         next(iter(tasks)).ack()
     _, out, _ = run("task", "explain", "rated", second)
@@ -406,13 +406,13 @@ def test_list_shows_the_name_of_each_task(run: Run, client: Client) -> None:
 def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Client) -> None:
     task_id = client.create("why", delay=timedelta(hours=1))
     out = run("task", "explain", "why", task_id)[1]
-    assert "The task is not due yet: it will be due at" in out and "No consumer of 'why' is connected" in out
+    assert "The task is not due yet: it will be due at" in out and "No worker of 'why' is connected" in out
     run("task", "run-now", "why", task_id)
     client.namespaces.pause("why")
     assert "'why' is paused" in run("task", "explain", "why", task_id)[1]
     client.namespaces.resume("why")
     run("task", "reschedule", "why", task_id, "--at=-1m")
-    assert "no consumer of 'why' is connected." in run("task", "explain", "why", task_id)[1]
+    assert "no worker of 'why' is connected." in run("task", "explain", "why", task_id)[1]
     client.namespaces.set("why", max_attempts=2, min_backoff=timedelta(0), max_backoff=timedelta(0))
     with client.consume("why", name="worker-7") as deliveries:
         coming = iter(deliveries)

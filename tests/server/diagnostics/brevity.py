@@ -6,7 +6,7 @@ import re
 
 MAX_LINES, MAX_WORDS = 7, 120
 _QUOTING = (
-    r"Last error.*?|.* last failed with|Its consumer snoozed it.*?|Its result was not stored|It raised.*?"
+    r"Last error.*?|.* last failed with|Its worker snoozed it.*?|Its result was not stored|It raised.*?"
 )
 _ERROR_TEXT = re.compile(rf"^({_QUOTING}): .*", re.MULTILINE)
 

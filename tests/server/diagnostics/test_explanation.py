@@ -141,10 +141,10 @@ def test_death_mentions_an_attempt_that_did_not_count(kinds: str, is_mentioned: 
 @pytest.mark.parametrize(
     ("consumers", "cause"),
     [
-        ([], "no consumer of 'emails' is connected.\nStart a worker."),
-        ([(8, 0, False)], "1 consumer of 'emails' is connected but all its slots are busy (8 leased)."),
+        ([], "no worker of 'emails' is connected.\nStart a worker."),
+        ([(8, 0, False)], "1 worker of 'emails' is connected but all its slots are busy (8 leased)."),
         ([(8, 0, False), (1, 5, True)], "are connected but busy or draining (9 leased)."),
-        ([(1, 5, True)], "1 consumer of 'emails' is connected but draining."),
+        ([(1, 5, True)], "1 worker of 'emails' is connected but draining."),
         ([(8, 0, False), (0, 9, False)], "are connected (1 with free capacity)."),
     ],
 )
@@ -158,7 +158,7 @@ def test_task_that_has_just_become_due_is_not_called_late_if_it_has_a_consumer()
     text = describe({"next_attempt_at": NOW}, consumers=[ConnectedConsumer("a", 0, 9, False)])
     assert text == "The task has just become due, at 2022-04-16T10:00:00Z."
     text = describe({"next_attempt_at": NOW, "namespace": "shop.old"}, consumers=[])
-    assert "no consumer of 'shop.old'" in text and "`aliases`" in text
+    assert "no worker of 'shop.old'" in text and "`aliases`" in text
 
 
 def test_paused_namespace_has_a_remedy_unless_the_pause_ends() -> None:

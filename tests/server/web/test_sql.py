@@ -222,7 +222,7 @@ def test_explain_requires_read_access_to_namespace(port: int) -> None:
         content["lines"][0].startswith("The task is not due yet: it will be due at 20")
         and content["error"] == ""
     )  # type: ignore[index]
-    assert "No consumer of 'other' is connected" in content["lines"][1]  # type: ignore[index]
+    assert "No worker of 'other' is connected" in content["lines"][1]  # type: ignore[index]
     assert send_http(port, path, headers=as_user(PARTIAL)).status == 403
     assert (
         send_http(port, path.replace("other", "mail_a"), headers=as_user(READER)).content["exists"] is False

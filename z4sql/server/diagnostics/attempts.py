@@ -112,7 +112,7 @@ def has_uncounted_attempt(task: Task) -> bool:
 def describe_snooze(event: TaskEvent) -> str:
     """Return a sentence with the time and the reason of a snooze."""
     reason = f": {event.detail}" if event.detail else "."
-    return f"Its consumer snoozed it at {format_time(event.at)}{reason}"
+    return f"Its worker snoozed it at {format_time(event.at)}{reason}"
 
 
 def is_sleep(task: Task, snooze: TaskEvent) -> bool:

@@ -114,7 +114,7 @@ def _explain_wait(case: Situation) -> str:
     if task.blocked_by:
         return f"At present, {task.blocked_by}."
     if case.is_unserved:
-        return f"No consumer of {task.namespace!r} is connected."
+        return f"No worker of {task.namespace!r} is connected."
     return ""
 
 

@@ -167,13 +167,13 @@ def _describe_consumers(case: Situation) -> str:
     name = case.task.namespace
     consumers = case.consumers
     if consumers is None:
-        return f"the consumers of {name!r} are unknown"
+        return f"the workers of {name!r} are unknown"
     if not consumers:
-        return f"no consumer of {name!r} is connected"
+        return f"no worker of {name!r} is connected"
 
     is_single = len(consumers) == 1
     verb = "is" if is_single else "are"
-    connected = f"{format_count(len(consumers), 'consumer')} of {name!r} {verb} connected"
+    connected = f"{format_count(len(consumers), 'worker')} of {name!r} {verb} connected"
     if available := sum(consumer.is_accepting for consumer in consumers):
         return f"{connected} ({available} with free capacity)"
     if all(consumer.draining for consumer in consumers):
@@ -314,4 +314,4 @@ def _describe_death(case: Situation) -> str:
         return f"attempt {task.attempts} was interrupted, and was not retried"
     if limit is None:
         return f"attempt {task.attempts} failed, and was not retried"
-    return f"its consumer reported a permanent failure in attempt {task.attempts}"
+    return f"its worker reported a permanent failure in attempt {task.attempts}"

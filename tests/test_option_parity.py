@@ -103,7 +103,7 @@ def test_every_interface_offers_every_namespace_setting() -> None:
     check(names, list_parameters(NamespaceSettings), {}, {})
     check(attributes, list_parameters(Namespace), {}, {})
     assert list_parameters(AsyncNamespaces.set) - {"name"} == attributes
-    dialog = (ROOT / "z4sql/server/web/console/namespaces.js").read_text().partition("const SETTINGS = [")[2]
+    dialog = (ROOT / "z4sql/server/web/console/settings.js").read_text().partition("const SETTINGS = [")[2]
     inputs = re.findall(r'\["(\w+)"', dialog.partition("\n];")[0])
     check(names, (re.sub("([A-Z])", r"_\1", name).lower() for name in inputs), texts, {})
 

@@ -14,12 +14,13 @@ import pytest
 from playwright.sync_api import Page, expect, sync_playwright
 
 from tests.documents.pages import ROOT
-from tests.server.web.console.browser import CHROMIUM, TIMEOUT_MS
+from tests.server.web.console.browser import TIMEOUT_MS, launch, needs_chromium
 from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.skipif(not (CHROMIUM and find_spec("material")), reason="needs Chromium and the docs extra"),
+    needs_chromium,
+    pytest.mark.skipif(not find_spec("material"), reason="needs the docs extra"),
 ]
 
 ESSENTIAL_QUERIES = {
@@ -57,7 +58,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
     handler = partial(SimpleHTTPRequestHandler, directory=site)
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server, sync_playwright() as playwright:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        browser = playwright.chromium.launch(executable_path=CHROMIUM)
+        browser = launch(playwright)
         page = browser.new_page(base_url=f"http://127.0.0.1:{server.server_port}")
         page.set_default_timeout(TIMEOUT_MS)
         yield page

@@ -8,6 +8,7 @@ from tests.growth.counted_cluster import REMINDERS, CountedCluster
 from tests.server.web.console.browser import TIMEOUT_MS
 from tests.waiting import wait_for
 
+_EMPTY_OVERVIEW = {"alerts": [], "badges": {}, "namespaces_total": 0, "lag_ms": 0}
 _WITHOUT_TIMERS = """
 const [send, schedule] = [fetch, setTimeout];
 Object.assign(window, { inFlight: 0, problems: [] });
@@ -18,7 +19,7 @@ window.fetch = async (path, { signal, body, ...options }) => {
   const response = await send(path, { ...options, body }), text = await response.text();
   if (!response.ok) problems.push(text);
   schedule(() => inFlight--);
-  return { ok: response.ok, status: response.status, text: async () => text };
+  return { ok: response.ok, status: response.status, headers: response.headers, text: async () => text };
 };
 """
 """Disables the console's refreshes, timeouts and cached results, and tracks its requests."""
@@ -35,7 +36,7 @@ def load_page(z4: CountedCluster, route: str, browser: Browser) -> None:
         page.set_default_timeout(TIMEOUT_MS)
         page.add_init_script(_WITHOUT_TIMERS)
         # The peer refreshes the overview on a timer, so `load_overview` measures it separately.
-        page.route("**/v1/overview", lambda one: one.fulfill(json={"alerts": [], "namespaces_total": 0}))
+        page.route("**/v1/overview", lambda one: one.fulfill(json=_EMPTY_OVERVIEW))
         page.goto(f"http://{z4.address}/#/{route}")
         page.wait_for_function("() => document.querySelector('main:not([aria-busy]) h1') && !inFlight")
         assert page.evaluate("problems") == []

@@ -17,7 +17,7 @@ from playwright.sync_api import Browser, sync_playwright
 from tests.documents.pages import DOCS
 from tests.growth import bulk_calls, calls, console, guides
 from tests.growth.counted_cluster import CountedCluster
-from tests.server.web.console.browser import CHROMIUM
+from tests.server.web.console.browser import launch, needs_chromium
 from z4sql.proto.rpcs import Rpc
 
 pytestmark = pytest.mark.system
@@ -112,14 +112,15 @@ TABLE = {
     "many_schedules": Row(bulk_calls.list_schedules, [Rpc.LIST_SCHEDULES], LINEAR),
     # The console. The rows whose names start with "page" need a browser.
     "overview": Row(console.load_overview, scans=["failures"], listed_as=FAILURE_PAGES),
-    "page_tasks": page("tasks"),
+    "page_tasks": page("tasks?from=-4h&to=%2B1h"),
+    "page_all_tasks": page("tasks", ["tasks", "failures"], "The console's counts and charts"),
     "page_search": page("tasks?q={customer}", ["tasks", "failures"], "The console's search for plain text"),
     "page_search_by_key": page("tasks?q=customer:{customer}"),
     "page_task": page("tasks/{namespace}/{id}"),
     "page_errors": page("errors", ["failures"], FAILURE_PAGES),
     "page_error": page("errors/{error}", ["tasks", "failures"], STATISTICS),
-    "page_names": page("names", ["tasks", "failures"], STATISTICS),
-    "page_namespaces": page("namespaces"),
+    "page_namespaces": page("namespaces", ["tasks", "failures"], STATISTICS),
+    "page_workers": page("workers"),
     "page_namespace": page("namespaces/{namespace}", ["failures", "groups", "history"], FAILURE_PAGES),
     "page_schedules": page("schedules"),
     "page_cluster": page("cluster"),
@@ -141,13 +142,13 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sequence[Coun
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    if CHROMIUM is None:
-        pytest.skip("Chromium is not installed")
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=CHROMIUM) as started:
+    with sync_playwright() as playwright, launch(playwright) as started:
         yield started
 
 
-@pytest.mark.parametrize("name", TABLE)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[needs_chromium] if name.startswith("page") else []) for name in TABLE]
+)
 def test_work_grows_only_with_the_tasks_that_an_operation_touches(
     name: str, clusters: Sequence[CountedCluster], request: pytest.FixtureRequest
 ) -> None:

@@ -8,7 +8,7 @@ from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import Grant
 from z4sql.server.diagnostics.alerts import Alert
 from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
-from z4sql.server.diagnostics.namespaces import FirstDueCache, read_namespaces
+from z4sql.server.diagnostics.namespaces import read_namespaces
 from z4sql.server.diagnostics.wording import format_time
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
@@ -49,7 +49,7 @@ class State:
 
     def list_alerts(self, pattern: str = "*") -> list[Alert]:
         reader, grant, now = TaskReader(self._machine.store), Grant((pattern,)), to_datetime(self.log.wall_us)
-        workload = Workload(now, read_namespaces(reader, grant, now, FirstDueCache()), [], None, False)
+        workload = Workload(now, read_namespaces(reader, grant, now), [], None, False)
         return compute_alerts(reader, grant, workload, Activity([], {}, []))[0]
 
 

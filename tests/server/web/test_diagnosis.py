@@ -86,8 +86,8 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
 
         wait_for(is_recorded, part)
 
-    wait_for_row("no consumer")
-    assert "no consumer of 'late.mail' is connected" in explain(port, "late.mail", task_id)
+    wait_for_row("no worker")
+    assert "no worker of 'late.mail' is connected" in explain(port, "late.mail", task_id)
     with change_reason("overload"):
         client.namespaces.set("late.mail", max_concurrency=0)
     assert "has reached its concurrency limit of 0" in str(query_replica(port, "SELECT message FROM alerts"))
@@ -98,7 +98,7 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     wait_for_row("caught_up")
     text = explain(port, "late.mail", task_id)
     assert re.match(r"The task completed .* started 1 h.* late, .*\n.*paused .*incident 7\), until ", text)
-    assert "overload" not in text and "no consumer" not in text, "only the main cause is cited"
+    assert "overload" not in text and "no worker" not in text, "only the main cause is cited"
     prompt = client.create("late.mail")
     finish(client, "late.mail")
     assert "paused" not in explain(port, "late.mail", prompt)

@@ -23,7 +23,6 @@ from tests.tasks.stores import add_tasks, open_machine
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import NewTask as NewClientTask
-from z4sql.server.diagnostics.namespaces import FirstDueCache
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.services.live_tables import LiveRows, LiveTables
 from z4sql.server.web import overview
@@ -40,45 +39,22 @@ SECOND_US = 1_000_000
 NOW_US = 1_700_000_000 * SECOND_US
 
 
-def test_first_due_time_is_reread_only_when_it_may_have_changed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    machine = open_machine(tmp_path / "state", offset_us=0)
-    reader = TaskReader(machine.store)
-    reads: list[str] = []
-    first_due_us = TaskReader.first_due_us
+def test_overdue_count_follows_a_reschedule_and_run_now() -> None:
+    """Neither change affects the numbers of tasks by state."""
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
 
-    def counting(self: TaskReader, namespace: str) -> int | None:
-        reads.append(namespace)
-        return first_due_us(self, namespace)
+        def count_overdue() -> int:
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=HANG_TIMEOUT_S) as response:  # noqa: S310
+                return json.load(response)["overdue"]
 
-    monkeypatch.setattr(TaskReader, "first_due_us", counting)
-    dues = FirstDueCache()
+        task_id = cluster.client.create("mail", delay=timedelta(days=1))
+        assert count_overdue() == 0
 
-    def since(now_us: int) -> int | None:
-        return dues.since(reader, {"mail": reader.counts("mail")}, now_us).get("mail")
+        cluster.client.change_tasks("mail", "run_now")
+        wait_for(lambda: count_overdue() == 1, "the overdue task")
 
-    add_tasks(machine, [NewTask("mail", {}, b"", NOW_US + 20 * SECOND_US)])
-    assert [since(NOW_US + second * SECOND_US) for second in range(0, 20, 5)] == [None] * 4
-    assert len(reads) == 1, "unchanged counts must use the cache"
-    assert since(NOW_US + 21 * SECOND_US) == NOW_US + 20 * SECOND_US
-    assert len(reads) == 2, "a due time that has passed must be read again"
-    add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)])
-    assert since(NOW_US + 22 * SECOND_US) == NOW_US, "a new task must invalidate the cache"
-    assert since(NOW_US + 23 * SECOND_US) == NOW_US
-    assert len(reads) == 3
-    since(NOW_US + 1000 * SECOND_US)
-    assert len(reads) == 4, "entries must expire even if the counts are unchanged"
-    machine.close()
-
-
-def test_first_due_cache_evicts_namespaces_that_are_no_longer_requested(tmp_path: Path) -> None:
-    machine = open_machine(tmp_path / "state", offset_us=0)
-    reader, dues = TaskReader(machine.store), FirstDueCache()
-    for minute in range(100):
-        dues.since(reader, {f"job{minute}": {}}, NOW_US + minute * 60 * SECOND_US)
-    assert 2 <= len(dues._entries) <= 8, "an entry lives for 2.5 to 7.5 minutes"
-    machine.close()
+        cluster.client.reschedule("mail", task_id, cluster.clock.now() + timedelta(days=3))
+        wait_for(lambda: count_overdue() == 0, "the end of the backlog")
 
 
 def test_bulk_first_due_times_match_per_namespace_reads(tmp_path: Path) -> None:
@@ -189,8 +165,7 @@ def test_sleep_neither_hides_a_failure_nor_counts_as_lateness() -> None:
         content = wait_for(fetch_complete, "the errors of all four tasks")
         (error,) = content["errors"]
         assert sorted(error["namespaces"]) == ["long", "short"]
-        first_due = min(task.deliver_at for task in client.list("long"))
-        assert datetime.fromisoformat(error["search"]["from"]) <= first_due
+        assert "from" not in error["search"], "the link must include the tasks that were due long ago"
         assert content["lateness"] == []
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from random import random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftcore import StorageError
 from z4sql.access.users import Grant
@@ -18,15 +17,10 @@ from z4sql.tasks.tables.namespaces import NamespaceSettings
 MAX_EXAMINED: Final = 200
 """Maximum number of namespaces that one check or one SQL statement examines."""
 _LATE_US: Final = 1_000_000
-_DUE_TTL_US: Final = 300_000_000
-"""Average lifetime of a cache entry for a namespace's earliest due time, in microseconds.
-
-An entry is discarded sooner if the namespace's task counts change.
-"""
 _MAX_SINGLE_READS: Final = 500
 """Maximum number of namespaces whose earliest due times are read one by one.
 
-If more cache entries are outdated, a single scan of all namespaces is faster.
+For more namespaces, a single scan of all namespaces is faster.
 """
 _LATE: Final = timedelta(microseconds=_LATE_US)
 """How long a task must have been due before the overview reports it as overdue."""
@@ -54,71 +48,19 @@ class NamespaceStatus:
         return self.tasks[State.SCHEDULED] + self.tasks[State.LEASED] + self.tasks[State.DEAD]
 
 
-class _FirstDue(NamedTuple):
-    """The cached due time of a namespace's first waiting task. Times are wall-clock times."""
+def _read_due_since_us(reader: TaskReader, names: Sequence[str], wall_us: int) -> dict[str, int]:
+    """Return the due time of the oldest task that is due at `wall_us`, for each of `names` that has one."""
+    firsts: Mapping[str, int | None]
+    if len(names) > _MAX_SINGLE_READS:
+        firsts = reader.first_dues_us()
+    else:
+        firsts = {name: reader.first_due_us(name) for name in names}
 
-    due_us: int | None
-    tasks: Mapping[State, int]
-    read_us: int
-    until_us: int
-
-    def is_valid(self, tasks: Mapping[State, int], wall_us: int) -> bool:
-        """Return True if this cache entry can still be used.
-
-        The entry becomes invalid in either of these cases:
-
-        - The namespace's current task counts, `tasks`, differ from the counts at the time of caching.
-        - The cached due time was in the future when it was read, and `wall_us` has since reached it. The task
-          may have been postponed in the meantime, so the time must be read again.
-        """
-        became_due = self.due_us is not None and self.read_us < self.due_us <= wall_us
-        return self.tasks == tasks and not became_due
+    dues_us = {name: firsts.get(name) for name in names}
+    return {name: due_us for name, due_us in dues_us.items() if due_us is not None and due_us <= wall_us}
 
 
-class FirstDueCache:
-    """A cache of the earliest due time among the tasks of each namespace.
-
-    Without the cache, each request for the console's overview would read this time from the store for every
-    namespace, and there can be thousands. Each lookup evicts the expired entries, so the entries of deleted
-    namespaces do not accumulate.
-    """
-
-    def __init__(self) -> None:
-        self._entries: dict[str, _FirstDue] = {}
-
-    def since(
-        self, reader: TaskReader, waiting: Mapping[str, Mapping[State, int]], wall_us: int
-    ) -> dict[str, int]:
-        """Return the due time of the oldest due task that is not leased, for each namespace that has one.
-
-        Args:
-            reader: Reads the due times that are not cached.
-            waiting: The namespaces to check, each with its current task counts by state.
-            wall_us: The time at which a task must be due, in microseconds since the epoch.
-        """
-        # Several threads can run this method, so it builds a new dictionary and never changes the shared one.
-        entries = {name: entry for name, entry in self._entries.items() if wall_us <= entry.until_us}
-        outdated = [
-            name
-            for name, tasks in waiting.items()
-            if name not in entries or not entries[name].is_valid(tasks, wall_us)
-        ]
-
-        all_dues = reader.first_dues_us() if len(outdated) > _MAX_SINGLE_READS else None
-        for name in outdated:
-            due_us = reader.first_due_us(name) if all_dues is None else all_dues.get(name)
-            # Add jitter so that the entries do not all expire at the same time.
-            until_us = wall_us + int(_DUE_TTL_US * (0.5 + random()))  # noqa: S311
-            entries[name] = _FirstDue(due_us, waiting[name], wall_us, until_us)
-        self._entries = entries
-
-        firsts = {name: entries[name].due_us for name in waiting}
-        return {name: due_us for name, due_us in firsts.items() if due_us is not None and due_us <= wall_us}
-
-
-def read_namespaces(
-    reader: TaskReader, grant: Grant, now: datetime, dues: FirstDueCache
-) -> list[NamespaceStatus]:
+def read_namespaces(reader: TaskReader, grant: Grant, now: datetime) -> list[NamespaceStatus]:
     """Read the task statistics of the namespaces that `grant` allows, and return them largest first.
 
     This function blocks on disk reads, so run it in a thread.
@@ -133,10 +75,8 @@ def read_namespaces(
     tasks = {name: counts.get(name, no_tasks) for name in settings}
 
     # Only a namespace that has scheduled tasks and is not paused can be overdue.
-    waiting = {
-        name: counted for name, counted in tasks.items() if counted[State.SCHEDULED] and not paused[name]
-    }
-    due_since_us = dues.since(reader, waiting, wall_us - _LATE_US)
+    waiting = [name for name, counted in tasks.items() if counted[State.SCHEDULED] and not paused[name]]
+    due_since_us = _read_due_since_us(reader, waiting, wall_us - _LATE_US)
 
     statuses = []
     for name, counted in tasks.items():

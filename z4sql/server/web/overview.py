@@ -10,9 +10,10 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
+from itertools import chain
 from typing import Final
 
 import structlog
@@ -22,11 +23,10 @@ from starlette.responses import Response
 
 from raftcore import StorageError
 from z4sql.access.users import EVERYTHING, Grant
-from z4sql.server.diagnostics.alerts import Alert, ErrorGroup
+from z4sql.server.diagnostics.alerts import Alert, ErrorGroup, join_namespaces
 from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
 from z4sql.server.diagnostics.namespaces import (
     MAX_EXAMINED,
-    FirstDueCache,
     NamespaceStatus,
     find_overdue,
     read_namespaces,
@@ -128,7 +128,6 @@ class Overview:
         self._history = history
         self._guard = guard
         self._views: dict[tuple[str, ...], _View] = {}
-        self._dues = FirstDueCache()
 
     async def respond(self, request: Request) -> Response:
         admitted = self._guard and self._guard.admit_request(OVERVIEW, request)
@@ -167,7 +166,7 @@ class Overview:
                 "tasks": alert["tasks"] or None,
                 "error": alert["error"] or None,
             }
-            for alert in content["alerts"]
+            for alert in [*content["alerts"], *content["pause_alerts"]]
         ]
 
         notes = content["notes"]
@@ -224,7 +223,7 @@ class Overview:
     async def _read_workload(self, reader: TaskReader, grant: Grant) -> Workload:
         now = datetime.fromtimestamp(self._clock.wall_us() / 1e6, UTC)
         try:
-            namespaces = await asyncio.to_thread(read_namespaces, reader, grant, now, self._dues)
+            namespaces = await asyncio.to_thread(read_namespaces, reader, grant, now)
         except StorageError:
             problem = "this peer is installing a snapshot; retry shortly"
             raise CallError(StatusCode.UNAVAILABLE, problem, reason="STARTING", retry_ms=_RETRY_MS) from None
@@ -290,14 +289,11 @@ def _list_omissions(workload: Workload, charts: Charts) -> Iterator[str]:
     """Yield a note for each limit that made the overview omit data."""
     if workload.consumers and not workload.has_all_consumers:
         subscriptions = sum(len(rows) for rows in workload.consumers.values())
-        yield f"Only {subscriptions:,} subscriptions of consumers are counted."
+        yield f"Only {subscriptions:,} subscriptions of workers are counted."
 
     active = sum(not entry.paused for entry in workload.namespaces)
     if active > MAX_EXAMINED:
-        yield (
-            "Errors, overdue alerts and the tasks done in the last hour each cover at most "
-            f"{MAX_EXAMINED} of {active:,} namespaces."
-        )
+        yield f"Errors and overdue alerts each cover at most {MAX_EXAMINED} of {active:,} namespaces."
 
     if charts.has_unchecked_groups:
         yield "Only some groups were checked for a first task that keeps failing."
@@ -320,58 +316,78 @@ def _encode(
     overdue_namespaces = sum(entry.due_since is not None for entry in namespaces)
     is_exact = len(overdue) == overdue_namespaces and all(entry.is_counted for entry in overdue)
 
+    worker_count = None
+    if consumers is not None:
+        worker_count = _count_workers(chain.from_iterable(consumers.values()))
+    badges = _choose_badges(workload, alerts)
+
     content = {
         "at": format_timestamp(workload.at),
         "lag_ms": lag_ms,
         "is_complete": charts.is_complete,
         "chart_error": charts.problem,
         "notes": notes,
-        "alerts": [asdict(alert) for alert in alerts],
+        "alerts": [asdict(alert) for alert in alerts if not alert.is_pause],
+        "pause_alerts": [asdict(alert) for alert in alerts if alert.is_pause],
+        "paused": [entry.name for entry in namespaces if entry.paused],
+        "badges": badges,
         "namespaces_total": len(namespaces),
         "overdue": sum(entry.tasks for entry in overdue),
         "overdue_is_exact": is_exact,
         "oldest_due": oldest and {"at": format_timestamp(oldest.oldest), "namespace": oldest.namespace},
         "running": sum(entry.tasks[State.LEASED] for entry in namespaces),
-        "consumers": None if consumers is None else sum(len(items) for items in consumers.values()),
+        "workers": worker_count,
         "done_last_hour": charts.done,
+        "done_search": charts.done_search,
         "dead": sum(entry.tasks[State.DEAD] for entry in namespaces),
         "most_dead": with_dead and {"namespace": with_dead.name, "tasks": with_dead.tasks[State.DEAD]},
-        "charted_namespaces": len(choose_scope(workload).charted),
+        "charted_namespaces": len(charts.charted),
+        "chart_search": {"ns": join_namespaces(charts.charted)},
         "step_s": charts.step_s,
         "from": format_timestamp(charts.at - charts.window),
         "to": format_timestamp(charts.at + charts.window),
         "bars": sum_bars(charts.bars.values()),
         "lateness": list(charts.lateness),
-        "namespaces": _encode_namespaces(workload, charts, alerts),
+        "namespaces": _encode_namespaces(workload, charts, badges),
         "errors": [_encode_error(group) for group in charts.errors],
     }
     return json.dumps(content).encode()
 
 
-def _encode_namespaces(workload: Workload, charts: Charts, alerts: Sequence[Alert]) -> list[Row]:
+def _count_workers(subscriptions: Iterable[Row]) -> int:
+    return len({row["name"] for row in subscriptions})
+
+
+def _choose_badges(workload: Workload, alerts: Sequence[Alert]) -> dict[str, str]:
+    """Return the kind of each namespace's first alert. The badge of the kind "late" reads "overdue"."""
+    overdue = {entry.name for entry in workload.namespaces if entry.due_since is not None}
+
+    badges: dict[str, str] = {}
+    for alert in alerts:
+        for name in alert.namespaces:
+            if alert.kind != "late" or name in overdue:
+                badges.setdefault(name, alert.kind)
+    return badges
+
+
+def _encode_namespaces(workload: Workload, charts: Charts, badges: Mapping[str, str]) -> list[Row]:
     """Return the namespaces that the overview lists: first those with an alert, and then the active ones."""
     consumers = workload.consumers
     overdue_tasks = {entry.namespace: entry.tasks for entry in workload.overdue}
 
-    # A namespace shows the kind of its first alert.
-    alert_kinds: dict[str, str] = {}
-    for alert in alerts:
-        for name in alert.namespaces:
-            alert_kinds.setdefault(name, alert.kind)
-
     # The sort is stable, and the workload has the largest namespaces first.
-    ranked = sorted(workload.namespaces, key=lambda entry: (entry.name not in alert_kinds, entry.paused))
+    ranked = sorted(workload.namespaces, key=lambda entry: (entry.name not in badges, entry.paused))
     return [
         {
             "name": entry.name,
             "paused": entry.paused,
-            "alert_kind": alert_kinds.get(entry.name),
+            "alert_kind": badges.get(entry.name),
             "scheduled": entry.tasks[State.SCHEDULED],
             "leased": entry.tasks[State.LEASED],
             "dead": entry.tasks[State.DEAD],
             "due_since": entry.due_since and format_timestamp(entry.due_since),
             "overdue": overdue_tasks.get(entry.name, 0),
-            "consumers": None if consumers is None else len(consumers.get(entry.name, ())),
+            "workers": None if consumers is None else _count_workers(consumers.get(entry.name, ())),
             "bars": charts.bars.get(entry.name, {}),
         }
         for entry in ranked[:_MAX_LISTED]
@@ -381,6 +397,7 @@ def _encode_namespaces(workload: Workload, charts: Charts, alerts: Sequence[Aler
 def _encode_error(group: ErrorGroup) -> Row:
     return {
         "example": group.example,
+        "has_several_messages": group.has_several_messages,
         "namespaces": group.namespaces,
         "tasks": group.tasks,
         "since": format_timestamp(group.since),

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from playwright.sync_api import Browser, Locator, Page, expect
+import pytest
+from playwright.sync_api import Browser, Locator, Page, Playwright, expect
 
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing import TestCluster
@@ -18,6 +20,21 @@ AXE = Path(__file__).parents[4] / ".axe" / "node_modules" / "axe-core" / "axe.mi
 TIMEOUT_MS = HANG_TIMEOUT_S * 1000
 """The guard against a hang. On a busy machine, the overview keeps its charts for up to a minute."""
 expect.set_options(timeout=TIMEOUT_MS)
+
+_MAY_SKIP = not os.environ.get("REQUIRE_BROWSER")
+"""False in `.ci/run`, where a test fails if Chromium or axe-core is missing."""
+needs_chromium = pytest.mark.skipif(_MAY_SKIP and not CHROMIUM, reason="run `make setup-browser`")
+needs_axe = pytest.mark.skipif(_MAY_SKIP and not AXE.exists(), reason="run `make setup-browser`")
+_FLAGS = (
+    *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
+    *("--disable-gpu", "--disable-quic", "--no-first-run"),
+)
+
+
+def launch(playwright: Playwright) -> Browser:
+    """Start a Chromium that makes no requests of its own."""
+    assert CHROMIUM, "Chromium is not installed; run `make setup-browser`"
+    return playwright.chromium.launch(executable_path=CHROMIUM, args=_FLAGS, timeout=TIMEOUT_MS)
 
 
 @contextmanager
@@ -72,6 +89,33 @@ def find(page: Page, text: str) -> None:
 
 def open_view(page: Page, address: str) -> None:
     """Navigate to a view and wait until it has rendered."""
-    page.evaluate("document.querySelector('main').replaceChildren()")
-    page.evaluate("address => { location.hash = address; dispatchEvent(new Event('hashchange')); }", address)
+    page.evaluate(
+        """(address) => {
+          document.querySelector("main").replaceChildren();
+          history.pushState(null, "", address);
+          dispatchEvent(new Event("hashchange"));
+        }""",
+        address,
+    )
     expect(page.locator("main:not([aria-busy])").locator("h1").first).to_be_visible()
+
+
+def section(page: Page, heading: str) -> Locator:
+    return page.locator("section", has=page.get_by_role("heading", name=heading))
+
+
+def list_all_pages(page: Page) -> list[list[str]]:
+    """Follow the links from the latest tasks to the last page, and return the IDs on each page."""
+    later = page.get_by_role("link", name="Later tasks")
+    if later.count():
+        open_view(page, later.get_attribute("href"))
+
+    pages = []
+    while True:
+        links = rows(page).locator("a").evaluate_all("links => links.map(({ hash }) => hash)")
+        pages.append([link.rpartition("/")[2] for link in links])
+
+        next_page = page.get_by_role("link", name="Next page")
+        if not next_page.count():
+            return pages
+        open_view(page, next_page.get_attribute("href"))

@@ -75,7 +75,17 @@ def resize_image(path: str, width: int) -> None:
 def enqueue_celery_and_django_tasks() -> None:
     for customer in CUSTOMERS:
         chain(make_invoice.s(customer), charge.s(), send_receipt.s()).delay()
+    _enqueue_django_task("photos/cat.png")
+
+
+def enqueue_for_customer(email: str) -> None:
+    """Enqueue one Celery task and one Django task that have `email` as an argument."""
+    send_receipt.delay(email)
+    _enqueue_django_task(email)
+
+
+def _enqueue_django_task(path: str) -> None:
     settings.configure(TASKS={"default": {"BACKEND": "z4sql.contrib.django.backend.Z4Backend"}})
     django.setup()
     tasks = __import__("django.tasks" if django.VERSION >= (6,) else "django_tasks", fromlist=["task"])
-    tasks.task(resize_image).enqueue("photos/cat.png", width=640)
+    tasks.task(resize_image).enqueue(path, width=640)

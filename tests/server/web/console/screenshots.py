@@ -22,7 +22,7 @@ from pathlib import Path
 
 from playwright.sync_api import Page, sync_playwright
 
-from tests.server.web.console.browser import CHROMIUM, find
+from tests.server.web.console.browser import find, launch
 from tests.waiting import wait_for
 from z4sql.app import App
 from z4sql.testing import TestCluster
@@ -98,7 +98,7 @@ async def stage_incident(cluster: TestCluster) -> None:
 def open_console(cluster: TestCluster, width: int, height: int, scale: int = 1) -> Iterator[Page]:
     """Open the console in a browser whose clock equals the cluster's."""
     ahead_ms = round((cluster.clock.now().timestamp() - time.time()) * 1000)
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=CHROMIUM) as browser:
+    with sync_playwright() as playwright, launch(playwright) as browser:
         page = browser.new_page(viewport={"width": width, "height": height}, device_scale_factor=scale)
         page.set_default_timeout(120_000)
         page.add_init_script(f"{{ const now = Date.now; Date.now = () => now() + {ahead_ms}; }}")

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from tests.server.web.console.browser import CHROMIUM, TIMEOUT_MS, explanation, find, title
+from tests.server.web.console.browser import TIMEOUT_MS, explanation, find, launch, needs_chromium, title
 from tests.sql_queries import query
 from tests.system.support.archives import NAMESPACE, archive_three_tasks, start_peer
 from z4sql.client import Client
 
-pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
+pytestmark = [pytest.mark.system, needs_chromium]
 
 
 def test_find_and_task_page_fall_back_to_the_archive(tmp_path: Path) -> None:
@@ -23,7 +23,7 @@ def test_find_and_task_page_fall_back_to_the_archive(tmp_path: Path) -> None:
             client.delete(NAMESPACE, task_id)
         query(peer.ports.sql, "SELECT name FROM namespaces")  # Waits until SQL has applied the deletions.
         with sync_playwright() as playwright:
-            page, errors = playwright.chromium.launch(executable_path=CHROMIUM).new_page(), []
+            page, errors = launch(playwright).new_page(), []
             page.set_default_timeout(TIMEOUT_MS)
             page.on("pageerror", lambda error: errors.append(error))
             page.goto(f"http://{peer.service_address}/#/tasks")

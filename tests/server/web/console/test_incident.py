@@ -15,26 +15,28 @@ from pathlib import Path
 from urllib.parse import parse_qs
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from tests.server.web.console.browser import (
-    AXE,
-    CHROMIUM,
     MARKUP,
     find,
     find_violations,
     fits_window,
+    launch,
+    needs_axe,
+    needs_chromium,
     open_console,
     open_view,
     press,
     rows,
+    section,
     title,
 )
 from tests.waiting import wait_for
 from z4sql.client import Task
 from z4sql.testing import TestCluster
 
-pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
+pytestmark = [pytest.mark.system, needs_chromium]
 CELERY_WORKER = ["celery", "-A", "incident:celery", "worker", "-P", "solo", "--without-mingle"]
 TYPED_WORKER = ["z4-worker", "incident:app"]
 
@@ -100,17 +102,13 @@ def incident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Incident]:
 @pytest.fixture(scope="module")
 def browser(incident: Incident) -> Iterator[Browser]:
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=CHROMIUM)
+        yield launch(playwright)
 
 
 @pytest.fixture
 def page(browser: Browser, incident: Incident) -> Iterator[Page]:
     with open_console(browser, incident.cluster) as page:
         yield page
-
-
-def section(page: Page, heading: str) -> Locator:
-    return page.locator("section", has=page.get_by_role("heading", name=heading))
 
 
 def open_error(page: Page, text: str) -> None:
@@ -142,21 +140,20 @@ def test_find_searches_the_arguments_of_typed_celery_and_django_tasks(page: Page
     expect(page.locator(".empty")).to_contain_text("a whole argument value")
 
 
-def test_names_view_shows_failure_rates_and_run_times_in_a_range(page: Page) -> None:
-    open_view(page, "#/names")
+def test_namespaces_view_shows_the_failure_rates_and_run_times_of_task_names(page: Page) -> None:
+    open_view(page, "#/namespaces?sort=failure_rate")
     expect(rows(page).first).to_contain_text(re.compile(r"^shop.send_welcome.*40%"))
     charges = rows(page).filter(has_text="billing.charge")
     duration = re.compile(r"\d m?s$")
     expect(charges.get_by_role("cell")).to_have_text(
-        ["billing.charge", "billing.celery", "12", "0", "0", "8", "0", "4", "33.3%", duration, duration]
+        ["billing.charge", "0", "0", "8", "4", "33.3%", duration, duration, ""]
     )
     page.get_by_role("link", name="Dead", exact=True).click()
-    expect(rows(page).first).to_contain_text("billing.charge")
+    expect(rows(page).nth(0)).to_contain_text("billing.celery")
+    expect(rows(page).nth(1)).to_contain_text("billing.charge")
     charges.get_by_role("link", name="33.3%").click()
     expect(title(page)).to_have_text("Errors")
     expect(rows(page)).to_have_count(2)
-    open_view(page, "#/names?from=-2d&to=-1d")
-    expect(page.locator(".empty")).to_contain_text("No tasks")
 
 
 def test_errors_view_groups_by_cause_and_shows_the_faulty_release(page: Page) -> None:
@@ -191,8 +188,6 @@ def test_task_view_shows_celery_retries_with_their_failures_and_the_chain(page: 
     expect(section(page, "Related tasks").get_by_role("row", name="Child")).to_contain_text("send_welcome")
     page.get_by_role("link", name="All descendants of the root").click()
     expect(rows(page).get_by_role("link")).to_have_text(["shop.send_welcome"])
-    page.get_by_role("link", name="Show them").click()
-    expect(rows(page).get_by_role("link")).to_have_text(["shop.sign_up"])
 
 
 def test_task_view_shows_the_steps_and_the_sleep(page: Page, incident: Incident) -> None:
@@ -221,8 +216,8 @@ def test_recent_failure_of_an_old_task_is_shown(page: Page, incident: Incident, 
     expect(rows(page)).to_contain_text(error)
     open_view(page, f"#/errors?ns={namespace}&from=-1d")
     expect(page.locator(".empty")).to_contain_text("No errors")
-    open_view(page, f"#/names?ns={namespace}")
-    rows(page).get_by_role("link", name=namespace).first.click()
+    open_view(page, f"#/namespaces?name={namespace}")
+    rows(page).locator("[data-count]").click()
     expect(title(page)).to_have_text("Tasks")
     expect(rows(page)).to_contain_text(error)
     incident.client.namespaces.delete(namespace)
@@ -266,7 +261,7 @@ def test_find_explains_what_happened_to_a_missing_task(page: Page, incident: Inc
 
 def visit_views(page: Page) -> Iterator[str]:
     """Open each view of the incident, wait for its deferred sections, and yield its name."""
-    for address in ("#/tasks", "#/names", "#/errors"):
+    for address in ("#/tasks", "#/namespaces", "#/errors"):
         open_view(page, address)
         yield address
     open_error(page, "GatewayError")
@@ -284,7 +279,7 @@ def test_every_view_escapes_markup_and_offers_sql_that_runs(page: Page, incident
     addresses = set()
     for name in visit_views(page):
         expect(page.locator("img")).to_have_count(0)
-        if name != "#/names":
+        if name != "#/namespaces":
             expect(page.locator("main")).to_contain_text(MARKUP)
         links = page.locator("main a[href^='#/sql']").evaluate_all("links => links.map(({ hash }) => hash)")
         assert links, name
@@ -295,7 +290,7 @@ def test_every_view_escapes_markup_and_offers_sql_that_runs(page: Page, incident
         assert response.ok, (query, response.text())
 
 
-@pytest.mark.skipif(not AXE.exists(), reason="axe-core is not installed; run `make test-console`")
+@needs_axe
 @pytest.mark.parametrize(("width", "scheme"), [(1360, "light"), (390, "dark")])
 def test_views_fit_the_window_and_pass_axe_checks(page: Page, width: int, scheme: str) -> None:
     page.set_viewport_size({"width": width, "height": 800})
@@ -312,7 +307,7 @@ def test_views_name_the_cause_if_the_peer_has_no_sql_process(browser: Browser) -
         created = page.request.post(f"http://{cluster.address}/z4.Collection/CreateTask", data=request).json()
         for address, heading in {
             "#/errors": "Cannot load this view",
-            "#/names": "Cannot load this view",
+            "#/workers": "Cannot load this view",
             "#/tasks?q=x": "Cannot load this view",
             "#/namespaces/emails": "emails",
             f"#/tasks/emails/{created['task']['id']}": "send",
@@ -325,8 +320,8 @@ def test_views_name_the_cause_if_the_peer_has_no_sql_process(browser: Browser) -
 def test_redrive_all_changes_only_the_tasks_that_died_of_the_error(page: Page, incident: Incident) -> None:
     """This test must run last, because it ends the incident."""
     open_error(page, "TimeoutError")
-    press(page, "Redrive all")
-    expect(page.locator(".toasts")).to_contain_text("No dead task has this error as its last error")
+    expect(page.locator(".stats")).to_contain_text("Dead0")
+    expect(page.get_by_role("button", name="Redrive all")).to_have_count(0)
     open_error(page, "GatewayError")
     press(page, "Redrive all")
     page.get_by_label("Reason").fill("the gateway is back")

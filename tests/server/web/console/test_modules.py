@@ -113,7 +113,7 @@ def test_csv_export_escapes_spreadsheet_formulas(module_dir: Path) -> None:
         'return module.toCsv(["cell"], given)',
         [[each] for each in formulas + harmless],
     )
-    cells = [row[0] if row else "" for row in csv.reader(str(written).split("\r\n"))]
+    cells = [cell for (cell,) in csv.reader(str(written).splitlines())]
     assert cells == ["cell", *(f"'{each}" for each in formulas), *map(str, harmless)]
 
 
@@ -122,27 +122,38 @@ def test_csv_export_does_not_hang_on_a_long_cell_that_resembles_a_number(module_
     assert f"'-{'0' * 1_000_000}x" in str(run_script(module_dir, "download.js", script, 1_000_000))
 
 
-def test_search_covers_all_namespaces_beyond_one_page(module_dir: Path) -> None:
-    """The console's search covers all namespaces, even if listing them takes several queries.
+def test_csv_export_distinguishes_null_from_the_empty_string(module_dir: Path) -> None:
+    written = run_script(module_dir, "download.js", 'return module.toCsv(["cell"], given)', [[""], [None]])
+    assert written == 'cell\r\n""\r\n\r\n'
 
-    A peer returns at most 10,000 rows per query.
+
+def test_json_is_indented_without_changing_its_tokens(module_dir: Path) -> None:
+    text = '{"b":[19.90, 1e400,12345e7],"2":{},"b":"a, \\"[x]\\": \\u00e9"}'
+    script = "return module.formatPayload({ payload: btoa(given) }).payload"
+    assert run_script(module_dir, "payloads.js", script, text).splitlines() == [
+        *("{", '  "b": [', "    19.90,", "    1e400,", "    12345e7", "  ],", '  "2": {},'),
+        *('  "b": "a, \\"[x]\\": \\u00e9"', "}"),
+    ]
+
+
+def test_configured_values_are_not_rounded(module_dir: Path) -> None:
+    script = "return [...given.map(module.formatExactDuration), module.formatRate(100 / 60)]"
+    formatted = run_script(module_dir, "times.js", script, [907_200_000, 37_800_000, 1_500, 0])
+    assert formatted == ["10 d 12 h", "10 h 30 min", "1 s 500 ms", "0 ms", "100 per minute"]
+
+
+def test_local_time_that_is_skipped_or_repeated_needs_an_offset(
+    module_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TZ", "America/New_York")
+    script = """
+        localStorage.setItem = () => {};
+        module.setLocal(true);
+        return given.map((text) => module.parseTimeInput(text) && module.toInputBound(text));
     """
-    searched = """
-        const name = (at) => `n${String(at).padStart(6, "0")}`,
-          all = Array.from({ length: given }, (_, at) => [name(at), String(at % 7), 0]);
-        globalThis.fetch = async (_path, { body }) => {
-          const { params: [after], max_rows: most } = JSON.parse(body),
-            rows = all.filter(([name]) => name > after).slice(0, most),
-            response = { columns: [{ name: "name" }, { name: "size" }, { name: "tasks_done" }], rows };
-          return { ok: true, text: async () => JSON.stringify(response) };
-        };
-        return module.planSearch(new URLSearchParams({ q: "x" })).then(({ names, parts }) => [
-          new Set(names).size, new Set(parts.flatMap((part) => part.names)).size, names[0] ?? ""
-        ]);
-    """
-    for count in (0, 10_000, 23_456):
-        found = run_script(module_dir, "search.js", searched, count)
-        assert found == [count, count, "n000006" if count else ""]
+    times = ["2027-03-14 02:30", "2027-11-07 01:30", "2027-11-07 01:30-05:00", "2027-11-07 02:30"]
+    expected = [None, None, "2027-11-07T06:30:00.000Z", "2027-11-07 02:30"]
+    assert run_script(module_dir, "times.js", script, times) == expected
 
 
 def test_export_orders_a_chain_of_batches_with_linear_work(module_dir: Path) -> None:
@@ -159,7 +170,8 @@ def test_export_orders_a_chain_of_batches_with_linear_work(module_dir: Path) -> 
         globalThis.fetch = async (_path, { body }) => {
           const columns = ["id", "batch", "after_batch", "deliver_at"].map((name) => ({ name })),
             rows = JSON.parse(body).params.slice(1).map((id) => [id, `${id}`, `${id + 1}`, "2026-01-01"]);
-          return { ok: true, text: async () => JSON.stringify({ columns, rows, warnings: [] }) };
+          const text = async () => JSON.stringify({ columns, rows, warnings: [] });
+          return { ok: true, headers: new Headers(), text };
         };
         const tasks = Array.from({ length: given }, (_, id) => ({ namespace: "a", state: "dead", id }));
         return module.formatTasks(tasks).then((text) => ({ work, text }));
@@ -176,12 +188,8 @@ def test_export_orders_a_chain_of_batches_with_linear_work(module_dir: Path) -> 
 
 def build_conditions(module_dir: Path, inputs: list[str]) -> dict[str, str]:
     """Return the SQL condition of each input of the Find box, for the namespaces a and b."""
-    planned = """
-        const plan = (q) => module.planSearch(new URLSearchParams({ ns: "a,b", q }));
-        return Promise.all([import("./api.js"), ...given.map(plan)]).then(([{ inlineParams }, ...plans]) =>
-          plans.map(({ parts: [{ where, params }] }) => inlineParams(where, params)));
-    """
-    conditions = run_script(module_dir, "search.js", planned, inputs)
+    script = 'return given.map((q) => new module.TaskSelection({ ns: "a, b", q }).where)'
+    conditions = run_script(module_dir, "selection.js", script, inputs)
     assert isinstance(conditions, list)
     return dict(zip(inputs, conditions, strict=True))
 
@@ -210,7 +218,10 @@ async def test_find_matches_arguments_and_metadata_by_the_same_wildcards(
         "*,*": ["a, b"],
         "*[*": [],
         "an_*": ["an_"],
-        "jose*": ["José\n"],
+        "jose*": [],
+        "JOSÉ*": ["José\n"],
+        "josé": [],
+        "aná": [],
     }
     machine = open_machine(tmp_path, offset_us=0)
     tasks = [NewTask("a", {"other": "z"}, json.dumps([value]).encode()) for value in values]
@@ -224,7 +235,7 @@ async def test_find_matches_arguments_and_metadata_by_the_same_wildcards(
         wanted = [(value,) for value in expected[pattern]] * (1 if key else 2)
         assert sorted(await run_query(service, sql)) == sorted(wanted), text
         assert not list(find_mistakes(bind(parse(sql), Z4Catalog(), "z4").query)), text
-        assert ("keywords" in where) == (not key or "*" not in text), "a key and a wildcard need no payload"
+        assert ("keywords" in where) == (not key), "a search by key needs no payload"
     service.close()
     machine.close()
 

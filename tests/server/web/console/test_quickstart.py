@@ -8,9 +8,9 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from tests.documents.quickstart import MODULE, TRACEBACK, Quickstart
-from tests.server.web.console.browser import CHROMIUM, TIMEOUT_MS
+from tests.server.web.console.browser import TIMEOUT_MS, launch, needs_chromium
 
-pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
+pytestmark = [pytest.mark.system, needs_chromium]
 
 
 def test_errors_page_leads_to_the_traceback_and_the_task(tmp_path: Path) -> None:
@@ -18,7 +18,7 @@ def test_errors_page_leads_to_the_traceback_and_the_task(tmp_path: Path) -> None
         with quickstart.run_worker(MODULE):
             quickstart.send_greeting()
             quickstart.fail_task()
-        page = playwright.chromium.launch(executable_path=CHROMIUM).new_page()
+        page = launch(playwright).new_page()
         page.set_default_timeout(TIMEOUT_MS)
         page.goto(f"http://{quickstart.address}/")
         page.get_by_role("navigation").get_by_role("link", name="Errors").click()

@@ -6,12 +6,12 @@ import httpx
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from tests.server.web.console.browser import CHROMIUM, TIMEOUT_MS
+from tests.server.web.console.browser import TIMEOUT_MS, launch, needs_chromium
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
-pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
+pytestmark = [pytest.mark.system, needs_chromium]
 
 
 def test_overview_of_an_empty_cluster_shows_that_its_first_create_was_rejected() -> None:
@@ -19,7 +19,7 @@ def test_overview_of_an_empty_cluster_shows_that_its_first_create_was_rejected()
         task = {"namespace": "mail", "priority": 10}
         httpx.post(f"http://{cluster.address}{Rpc.CREATE_TASK}", json=task, timeout=HANG_TIMEOUT_S)
 
-        page = playwright.chromium.launch(executable_path=CHROMIUM).new_page()
+        page = launch(playwright).new_page()
         page.goto(f"http://{cluster.address}/")
         alert = page.locator(".alerts li")
         expect(alert).to_contain_text("mail has had 1 create rejected", timeout=TIMEOUT_MS)

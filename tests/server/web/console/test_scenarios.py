@@ -3,6 +3,8 @@
 `make test-console` runs all of them. The numbers in the test names refer to the console's design scenarios.
 """
 
+# The fixtures are imported, and then named as parameters.
+# ruff: noqa: F811
 from __future__ import annotations
 
 import csv
@@ -16,9 +18,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -28,212 +29,60 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import (
     Browser,
-    BrowserContext,
-    ConsoleMessage,
     Page,
     Response,
     Route,
     expect,
-    sync_playwright,
 )
 
 from tests.samples import first_seed
 from tests.server.web.console.browser import (
-    AXE,
-    CHROMIUM,
     MARKUP,
     TIMEOUT_MS,
     explanation,
     find,
     find_violations,
     fits_window,
+    needs_axe,
+    needs_chromium,
     open_view,
     press,
     rows,
     title,
 )
-from tests.server.web.http_requests import HttpResponse, send_http
+from tests.server.web.console.secured import (  # noqa: F401
+    ADMIN,
+    ERROR,
+    MAILER,
+    NEWCOMER,
+    PASSWORD,
+    READER,
+    TEAM,
+    ConsoleBrowser,
+    ConsoleCluster,
+    chromium,
+    console,
+    env,
+    fail,
+    wait_for_sql,
+)
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.app.policies import SCHEDULE_OPTIONS, TaskPolicy
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
-from z4sql.client import Client, Dead, NewTask, Task, Worker
+from z4sql.client import Client, Dead, NewTask, Task
 from z4sql.proto.fields import HOLD_KEY
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed"),
+    needs_chromium,
     pytest.mark.real_timers("election"),
 ]
-ADMIN, READER, TEAM, NEWCOMER, MAILER = (new_token() for _ in range(5))
-USERS = {
-    "admin": ('["admin"]', '["*"]', ADMIN),
-    "reader": ('["read"]', '["*"]', READER),
-    "team": ('["operate"]', '["mail_*", "coded.some"]', TEAM),
-    "mailer": ('["produce", "consume"]', '["mail_*"]', MAILER),
-    "newcomer": ('["read"]', '["nothing_yet_*"]', NEWCOMER),
-}
-PASSWORD = "correct horse: battery"
 LONG_NAME = "notifications_for_customers_" + "x" * 200
-ERROR = "connection to smtp.example.com:587 refused"
 HOUR = timedelta(hours=1)
-
-
-class ConsoleCluster:
-    """A cluster of three peers with authentication enabled, and an admin client."""
-
-    def __init__(self, cluster: LocalCluster) -> None:
-        self.cluster = cluster
-        self.addresses = [peer.service_address for peer in cluster.peers]
-        self.client = Client(self.addresses, token=ADMIN, rpc_timeout=HANG_TIMEOUT_S)
-
-    def send_http(self, path: str, body: object = None, *, token: str = ADMIN, peer: int = 0) -> HttpResponse:
-        headers = {"authorization": f"Bearer {token}"}
-        return send_http(self.cluster.peers[peer].ports.service, path, body, headers)
-
-    def count(self, where: str, namespace: str) -> int:
-        """Count the tasks due within a day of now that match ``where``, using a linearizable read."""
-        today = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY"
-        query = f"SELECT COUNT(*) FROM tasks WHERE namespace = ? AND {today} AND {where}"
-        request = {"query": query, "params": [namespace], "consistency": "linearizable"}
-        return int(self.send_http("/v1/sql", request).content["rows"][0][0])  # type: ignore[index]
-
-    @contextmanager
-    def run_worker(self, namespace: str, work: Callable[[Task], None]) -> Iterator[None]:
-        worker = Worker(self.addresses, name=f"{namespace}-1", token=ADMIN)
-        worker.handler(namespace, concurrency=32)(work)
-        running = threading.Thread(target=worker.run, daemon=True)
-        running.start()
-        try:
-            yield
-        finally:
-            worker.stop()
-            running.join(HANG_TIMEOUT_S)
-
-    def fail(self, namespace: str, number: int) -> None:
-        """Create ``number`` tasks and fail their first attempts. Their retries are far in the future."""
-        before = self.count("last_error <> ''", namespace)
-        self.client.namespaces.set(namespace, min_backoff=timedelta(minutes=30))
-        user = {"user_id": "newuser@example.com"}
-        with self.run_worker(namespace, fail):
-            self.client.create_many([NewTask(namespace, metadata=user, payload=b"Hi")] * number)
-            wait_for(
-                lambda: self.count("last_error <> ''", namespace) >= before + number,
-                f"{number} failures",
-            )
-
-
-def fail(_task: Task) -> None:
-    raise ConnectionError(ERROR)
 
 
 def fail_permanently(_task: Task) -> None:
     raise Dead("no such mailbox")
-
-
-@pytest.fixture(scope="module")
-def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleCluster]:
-    folder = tmp_path_factory.mktemp("console")
-    access = folder / "access.toml"
-    access.write_text(
-        'peer_token = "between"\n'
-        + "".join(
-            f'[users.{name}]\nroles = {roles}\nnamespaces = {names}\ntokens = ["{token_hash(token).hex()}"]\n'
-            f'passwords = ["{format_password_hashes(password_hashes(PASSWORD))}"]\n'
-            for name, (roles, names, token) in USERS.items()
-        )
-    )
-    with pytest.MonkeyPatch.context() as patch, LocalCluster(folder, free_ports(3)) as cluster:
-        patch.setenv("Z4_TOKEN", ADMIN)
-        for peer in cluster.peers:
-            peer.environment |= {"Z4_ACCESS_FILE": str(access), "Z4_CLUSTER_NAME": "shop, tests"}
-        cluster.form()
-        env = ConsoleCluster(cluster)
-        for at in range(len(cluster.peers)):
-            wait_for_sql(env, at)
-        yield env
-        env.client.close()
-
-
-def wait_for_sql(env: ConsoleCluster, peer: int) -> None:
-    wait_for(lambda: env.send_http("/v1/sql", {"query": "DO 1"}, peer=peer).status == 200, "SQL")
-
-
-@pytest.fixture(scope="module")
-def chromium(env: ConsoleCluster) -> Iterator[Browser]:
-    """Provide a Chromium browser, which is launched only after the peers have started.
-
-    Once Playwright is running, no other event loop can run in this thread.
-    """
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM)
-        yield browser
-        browser.close()
-
-
-class ConsoleBrowser:
-    """Opens the console in new browser contexts and collects their page errors in ``problems``."""
-
-    def __init__(self, chromium: Browser, env: ConsoleCluster) -> None:
-        self._chromium = chromium
-        self._shop = env
-        self.problems: list[str] = []
-
-    def open(
-        self,
-        address: str = "#/",
-        token: str = ADMIN,
-        *,
-        peer: int = 0,
-        base: str = "",
-        width: int = 1360,
-        zone: str = "UTC",
-        dark: bool = False,
-    ) -> Page:
-        """Open the console and sign in with ``token``. ``base`` replaces the peer's URL, for a proxy."""
-        page = self.visit(address, peer=peer, base=base, width=width, zone=zone, dark=dark)
-        page.get_by_label("Token").fill(token)
-        page.get_by_label("Token").press("Enter")
-        expect(page.get_by_label("Token")).to_have_count(0)
-        expect(title(page)).to_be_visible()
-        return page
-
-    def visit(
-        self,
-        address: str,
-        *,
-        peer: int = 0,
-        base: str = "",
-        width: int = 1360,
-        zone: str = "UTC",
-        dark: bool = False,
-    ) -> Page:
-        context: BrowserContext = self._chromium.new_context(
-            viewport={"width": width, "height": 800},
-            timezone_id=zone,
-            color_scheme="dark" if dark else "light",
-            permissions=["clipboard-read", "clipboard-write"],
-        )
-        context.set_default_timeout(TIMEOUT_MS)
-        page = context.new_page()
-        page.on("pageerror", lambda error: self.problems.append(str(error)))
-        page.on("console", self._note)
-        page.goto(f"{base or f'http://{self._shop.addresses[peer]}/'}{address}")
-        return page
-
-    def _note(self, message: ConsoleMessage) -> None:
-        # Some scenarios expect a rejected call, which the console displays to the user.
-        if message.type == "error" and "Failed to load resource" not in message.text:
-            self.problems.append(message.text)
-
-
-@pytest.fixture
-def console(chromium: Browser, env: ConsoleCluster) -> Iterator[ConsoleBrowser]:
-    console = ConsoleBrowser(chromium, env)
-    yield console
-    for context in chromium.contexts:
-        context.close()
-    assert console.problems == []
 
 
 def read_clipboard(page: Page) -> str:
@@ -249,7 +98,7 @@ def view_urls(env: ConsoleCluster, namespace: str) -> list[str]:
             "#/",
             "#/tasks",
             "#/errors",
-            "#/names",
+            "#/workers",
             "#/namespaces",
             "#/schedules",
             "#/cluster",
@@ -286,10 +135,10 @@ def test_01_search_by_email_finds_task_and_explains_its_next_step(
 def test_02_missing_worker_raises_alert_that_clears_when_it_returns(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
-    env.client.create_many([NewTask("payouts")] * 3)
+    env.client.create_many([NewTask("payouts", datetime.now(UTC) - HOUR)] * 3)
     page = console.open()
     expect(title(page)).to_have_text("1 alert")
-    expect(page.locator(".alerts li")).to_contain_text("payouts has no consumer: 3 tasks are overdue")
+    expect(page.locator(".alerts li")).to_contain_text("payouts has no worker: 3 tasks are overdue")
     assert page.title().startswith("(1) ")
     page.get_by_role("link", name="View tasks").click()
     expect(rows(page)).to_have_count(3)
@@ -350,7 +199,7 @@ def test_04_bulk_change_affects_only_the_counted_tasks(env: ConsoleCluster, cons
     press(page, "Run now")
     dialog = page.get_by_role("dialog")
     expect(dialog.get_by_role("heading")).to_have_text("Run 1,200 tasks in mail_bulk?")
-    expect(dialog).to_contain_text("No consumers are connected. The tasks will wait until one connects.")
+    expect(dialog).to_contain_text("No workers are connected. The tasks will wait until one connects.")
     env.fail("mail_bulk", 10)
     dialog.get_by_role("button", name="Run 1,200 tasks").click()
     expect(page.get_by_role("status")).to_have_text("1,200 set to run")
@@ -567,7 +416,7 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
         page.goto(f"http://{peer.service_address}/#/keys")
         expect(title(page)).to_be_visible()
         for address in (
-            *("#/", "#/tasks", "#/tasks?state=dead&from=-7d", "#/tasks?state=overdue", "#/tasks?ns=n0007"),
+            *("#/", "#/tasks", "#/tasks?state=dead", "#/tasks?state=overdue", "#/tasks?ns=n0007"),
             *(
                 "#/namespaces",
                 "#/namespaces/n0007",
@@ -604,7 +453,7 @@ def test_11_markup_is_escaped_in_every_view(env: ConsoleCluster, console: Consol
         for address in view_urls(env, MARKUP):
             open_view(page, address)
             # In the list of all tasks, the task may be on another page.
-            if address not in ("#/sql", "#/tasks", "#/errors"):
+            if address not in ("#/sql", "#/tasks", "#/errors", "#/cluster"):
                 expect(page.locator("main")).to_contain_text(MARKUP)
             expect(page.locator("img")).to_have_count(0)
 
@@ -637,13 +486,12 @@ def test_12_cross_origin_page_cannot_make_changes(env: ConsoleCluster, console: 
     assert env.count("TRUE", "payments") == 1
 
 
+@needs_axe
 @pytest.mark.parametrize("width", [1360, 390])
 @pytest.mark.parametrize("dark", [False, True])
 def test_13_views_support_keyboard_fit_screen_and_pass_axe_checks(
     env: ConsoleCluster, console: ConsoleBrowser, width: int, dark: bool
 ) -> None:
-    if not AXE.exists():
-        pytest.skip("axe-core is not installed; run `make test-console` to install it")
     if not env.count("last_error <> ''", "welcome_emails"):
         env.fail("welcome_emails", 1)
     env.client.schedules.set("welcome_emails", cron="0 0 1 1 *")
@@ -733,7 +581,7 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
         expect(status).to_contain_text(response)
     assert env.client.get("mail_edit", later).deliver_at == before.deliver_at
 
-    # For a failed task, undo restores the time of its next attempt, not its original delivery time.
+    # A failed task has two times, of which a reschedule could restore only one.
     env.fail("mail_failed", 1)
     (failed,) = env.client.list("mail_failed")
     open_view(page, f"#/tasks/mail_failed/{failed.id}")
@@ -741,9 +589,8 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
     page.get_by_label("Due at").fill("+3h")
     press(page, "Set")
     expect(status).to_contain_text("Due at")
-    press(page, "Undo")
-    expect(status).to_contain_text("Undone")
-    assert env.client.get("mail_failed", failed.id).next_attempt_at == failed.next_attempt_at
+    assert env.client.get("mail_failed", failed.id).deliver_at > failed.deliver_at + HOUR
+    expect(status.get_by_role("button")).to_have_count(0)
 
     open_view(page, "#/namespaces/mail_edit")
     press(page, "Edit")
@@ -781,6 +628,7 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
 
     open_view(page, f"#/tasks/mail_edit/{done}")
     press(page, "Send again")
+    page.get_by_role("button", name="Send a copy").dblclick()
     expect(status).to_contain_text("Created a copy")
     expect(page.locator(".crumbs")).not_to_contain_text(done)
     sent = [task for task in env.client.list("mail_edit", with_payload=True) if task.payload == b"first"]
@@ -810,7 +658,7 @@ def test_settings_that_a_deploy_undoes_are_marked(
         page.locator("header", has_text="Settings").get_by_role("button", name="Edit").click()
         expect(page.get_by_role("dialog")).to_contain_text(f"Settings for {name}")
         marked = page.locator("dialog label", has_text="the next deploy will undo")
-        return marked.locator("span:first-child").all_inner_texts()
+        return marked.locator("> span:first-child").all_inner_texts()
 
     everything = dict.fromkeys(TaskPolicy.__optional_keys__ - SCHEDULE_OPTIONS, 5)
     code = {"full": everything, "some": {"attempt_timeout": 500}}
@@ -873,7 +721,7 @@ def test_deletion_of_held_tasks_can_be_forced_after_it_fails(
     page.get_by_label("Select this page").check()
     press(page, "Purge")
     force("Purge 4 tasks", 2)
-    expect(page.get_by_role("status")).to_contain_text("2 purged, 2 already purged")
+    expect(page.get_by_role("status")).to_contain_text("4 purged")
     assert env.count("TRUE", "mail_held") == 0
     assert [len(download.path().read_text().splitlines()) for download in downloads] == [4]
 
@@ -948,7 +796,7 @@ def test_search_covers_a_namespace_that_was_created_just_after_another_search(
     page = console.open("#/cluster")
     find_by_id = """async id => {
       const { src } = document.querySelector("script[type=module]");
-      return (await import(new URL("search.js", src))).findTaskById(id);
+      return (await import(new URL("selection.js", src))).findTaskById(id);
     }"""
     for namespace in ("new_first", "new_second", "new_third"):
         task_id = env.client.create(namespace, delay=HOUR)
@@ -970,14 +818,11 @@ def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, conso
             "user_id:FINDER@example.com",
             "New York",
             "city:New York",
-            "city:New York user_id:finder@example.com",
         ),
         *(
             note,
             f'"{note}"',
-            "city:New York finder@example.com",
             f"…{found[-7:]}",
-            found[-7:],
             "*finder*",
             "user_id:finder*",
         ),
@@ -986,8 +831,16 @@ def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, conso
         expect(rows(page), text).to_have_count(1)
         expect(rows(page), text).to_contain_text(found[-7:])
         open_view(page, "#/cluster")
-    for text in ("smtp.example.com:587 refused", ERROR, "found"):
+    # Other readings are only offered.
+    for text, offer in {
+        "user_id:finder@example.com found": "that match each of the words",
+        found[-7:]: "whose ID ends with",
+        "smtp.example.com:587 refused": "whose last error contains",
+        ERROR: "whose last error contains",
+    }.items():
         find(page, text)
+        expect(page.locator(".empty")).to_contain_text("No matching tasks")
+        page.get_by_role("link", name=offer).click()
         expect(rows(page).filter(has_text=found[-7:]), text).to_have_count(1)
         open_view(page, "#/cluster")
     leased = env.client.create("found_leased")
@@ -995,6 +848,7 @@ def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, conso
         delivery = next(iter(deliveries))
         wait_for(lambda: env.count("state = 'leased'", "found_leased") == 1, "the lease")
         find(page, "finder-host:7")
+        page.get_by_role("link", name="that the worker finder-host:7 is running").click()
         expect(rows(page)).to_contain_text([leased[-7:]])
         delivery.ack()
     find(page, "inder*")
@@ -1036,7 +890,7 @@ def test_find_shows_indexed_results_while_the_search_of_errors_is_pending(
         expect(rows(page)).to_have_count(1)
     held[-1].continue_()
     page.unroute("**/v1/sql")
-    page.get_by_role("link", name="Show them").click()
+    page.get_by_role("link", name="whose last error contains").click()
     expect(page.locator(".pager")).to_contain_text("tasks")
     assert searches
     for request in searches:
@@ -1121,22 +975,20 @@ def test_search_matches_arbitrary_values_and_errors_literally(
     missed = page.evaluate(
         """async (wanted) => {
           const { src } = document.querySelector("script[type=module]");
-          const { planSearch, exactTerm } = await import(new URL("search.js", src));
-          const { queryRows } = await import(new URL("api.js", src));
+          const { TaskSelection } = await import(new URL("selection.js", src));
+          const { metadataTerm, quote } = await import(new URL("terms.js", src));
           const missed = [], options = { timeout_ms: 30_000 };
           const search = async (ns, q, id) => {
-            // Text with a key and a wildcard is taken literally only by the slower search.
-            const errors = ns === "odd_errors" || /:.*\\*/s.test(q);
-            const query = new URLSearchParams({ ns, q, ...(errors && { errors: 1 }) });
-            const { parts: [{ where, params }] } = await planSearch(query);
-            const found = await queryRows(`SELECT id FROM tasks WHERE ${where}`, params, options);
+            const found = await new TaskSelection({ ns, q }).select("id", "", options);
             if (!found.some((task) => task.id === id)) missed.push([ns, q]);
             return found.length;
           };
           for (const [text, value, error] of wanted) {
-            await search("odd", text, value);
-            await search("odd_errors", text, error);
-            const found = await search("odd", exactTerm(text, text), value);
+            await search("odd", quote(text), value);
+            await search("odd", `*${quote(text)}*`, value);
+            if (!/[":*]/.test(text)) await search("odd", text, value);
+            await search("odd_errors", `error:${quote(text)}`, error);
+            const found = await search("odd", metadataTerm(text, text), value);
             if (found !== 1) missed.push([text, "not an exact match", found]);
           }
           return missed;
@@ -1270,7 +1122,7 @@ def test_schedules_can_be_run_and_paused_from_namespace_view(
     env.client.schedules.set("weekly", cron="0 9 * * MON", time_zone="Europe/Berlin")
     page = console.open("#/namespaces/weekly")
     row = page.locator("section", has_text="Schedules").get_by_role("row", name="0 9 * * MON Europe/Berlin")
-    row.get_by_role("button", name="Run now").click()
+    row.get_by_role("button", name="Run now").dblclick()
     expect(page.get_by_text("Task created")).to_be_visible()
     wait_for(lambda: len(list(env.client.list("weekly"))) == 1, "the task")
     row.get_by_role("button", name="Pause").click()
@@ -1279,6 +1131,7 @@ def test_schedules_can_be_run_and_paused_from_namespace_view(
     press(page, "Undo")
     expect(row.get_by_role("button", name="Pause")).to_be_visible()
     wait_for(lambda: not env.client.schedules.get("weekly").paused, "the schedule to resume")
+    assert env.count("TRUE", "weekly") == 1, "a double click acts once"
 
 
 def test_view_on_a_follower_reloads_with_the_change(env: ConsoleCluster, console: ConsoleBrowser) -> None:
@@ -1297,7 +1150,7 @@ def test_view_on_a_follower_reloads_with_the_change(env: ConsoleCluster, console
         for call in calls
         if call.url.endswith("ListSchedules")
         and call.request.timing["startTime"] > changed_ms
-        and call.request.post_data_json == {"namespace": "yearly"}
+        and call.request.post_data_json.get("namespace") == "yearly"
     ]
     assert reloads and all(schedule.get("paused") for (schedule,) in reloads)
 
@@ -1356,8 +1209,15 @@ def test_keys_are_read_edited_and_deleted(env: ConsoleCluster, console: ConsoleB
     open_view(page, "#/keys?prefix=flows/&key=flows/b")
     press(page, "Edit")
     press(page, "Save")
+    expect(page.get_by_role("status")).to_contain_text("Nothing was changed")
+    press(page, "Edit")
+    page.get_by_role("dialog").get_by_label("Value").last.fill("two\nlines\nmore\n")
+    env.client.keys.set("flows/b", "theirs")
+    press(page, "Save")
+    expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("changed this key to: theirs")
+    press(page, "Save")
     expect(page.get_by_role("status")).to_contain_text("Saved")
-    assert [key.value for key in env.client.keys.list("flows/")] == [b"two\r\nlines\r\n"]
+    assert [key.value for key in env.client.keys.list("flows/")] == [b"two\r\nlines\r\nmore\r\n"]
     env.client.keys.set("flows/b", b"\xff")
     open_view(page, "#/keys?prefix=flows/&key=flows/b")
     press(page, "Edit")
@@ -1446,9 +1306,16 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     expect(field).to_have_value("half of a word")
     second = next(at for at in range(3) if at not in (first, served))
     peers[second].kill()
-    expect(outage).to_contain_text(re.compile("No leader since .*2 of 3 voters"))
+    expect(outage).to_contain_text(re.compile("No leader. .*2 of 3 voters"))
     open_view(page, "#/namespaces/welcome_emails")
-    expect(page.locator("main")).to_contain_text("Only the leader can list consumers")
+    expect(page.locator("main")).to_contain_text("Only the leader can list workers")
+    # After the default reads have started to fail, the views still load, and state the age of their data.
+    age = page.get_by_text(re.compile(r"may be up to (1[2-9]|[2-5]\d|\d+ min).* old"))
+    for address in ("#/namespaces/welcome_emails", "#/tasks?ns=welcome_emails", "#/schedules"):
+        open_view(page, address)
+        expect(age).to_be_visible()
+        expect(page.locator("main")).not_to_contain_text("Cannot load")
+    open_view(page, "#/namespaces/welcome_emails")
     for at in (first, second):
         peers[at].start()
     for at in (first, second):

@@ -4,16 +4,37 @@
 // The value of the `authorization` header, or null if the user is not signed in.
 /** @type {string | null} */
 let authorization = null;
+// True once this page may display a user's data. From then on, only a reload changes the user.
+let hasSession = false;
+
+// Discard the page with all its data. `hash` is the view to open after the next sign-in.
+function restart(hash = location.hash) {
+  authorization = null;
+  document.body.replaceChildren();
+  history.replaceState(null, "", `${location.pathname}${hash}`);
+  location.reload();
+}
+
+let onCredentials = () => {};
 const tabs = new BroadcastChannel("z4-authorization");
 tabs.addEventListener("message", ({ data }) => {
   if (data === "wanted") {
-    if (authorization) tabs.postMessage({ authorization });
+    if (hasSession && authorization) tabs.postMessage({ authorization });
   } else if (data === "signed out") {
-    authorization = null;
+    restart("");
+  } else if (data === "signed in") {
+    restart();
   } else if (!authorization) {
     authorization = data.authorization;
+    onCredentials();
   }
 });
+
+// The theme and the time zone describe the browser. Everything else that is stored belongs to a user.
+export function clearStorage() {
+  const kept = ["z4-theme", "z4-zone"];
+  for (const name of Object.keys(localStorage)) if (!kept.includes(name)) localStorage.removeItem(name);
+}
 
 const toBinaryString = (text) =>
   Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
@@ -32,11 +53,14 @@ export const decodeText = (encoded) => {
 
 // Sign in and resolve to the session. A password is sent only once, in exchange for a session token.
 export const signIn = async ({ token = "", user = "", password = "" }) => {
+  // A header cannot contain other characters, and no token does.
+  if (/[^ -~]/.test(token)) throw new ApiError(401, {});
+
   authorization = token ? `Bearer ${token}` : `Basic ${encodeBase64(`${user}:${password}`)}`;
   try {
     const current = await fetchSession();
     if (current.token) authorization = `Bearer ${current.token}`;
-    tabs.postMessage({ authorization });
+    tabs.postMessage("signed in");
     return current;
   } catch (error) {
     authorization = null;
@@ -44,17 +68,27 @@ export const signIn = async ({ token = "", user = "", password = "" }) => {
   }
 };
 
-export const signOut = () => {
+// End the session in every tab, and revoke the token of a password login.
+export async function signOut() {
+  hasSession = false;
+  const revoking = sendRequest("v1/session", undefined, { method: "DELETE", requestTimeout_ms: 5000 });
   authorization = null;
+  document.body.replaceChildren();
+  clearStorage();
   tabs.postMessage("signed out");
-};
 
-// Request credentials from other tabs, waiting 100 ms. Resolves to true if there are credentials.
-export const requestCredentialsFromTabs = async () => {
+  const isRevoked = await revoking.then(
+    () => true,
+    ({ status }) => status === 401,
+  );
+  restart(isRevoked ? "" : "#/?unrevoked");
+}
+
+// Request credentials from other tabs, and call `callback` if one sends them.
+export function requestCredentialsFromTabs(callback) {
+  onCredentials = callback;
   tabs.postMessage("wanted");
-  await new Promise((resolve) => setTimeout(resolve, 100));
-  return authorization !== null;
-};
+}
 
 export class ApiError extends Error {
   constructor(status, content) {
@@ -85,10 +119,14 @@ export const abortViewRequests = () => {
   viewController = new AbortController();
 };
 
+// How far the oldest data of the current view may be behind the cluster. The console accepts stale data, and says so.
+export const staleness = { lag_ms: 0 };
+
 async function sendRequest(
   path,
   body,
   {
+    method = body === undefined ? "GET" : "POST",
     reason = "",
     cancelWithView = false,
     requestTimeout_ms = 35_000,
@@ -109,7 +147,7 @@ async function sendRequest(
   let text;
   try {
     response = await fetch(path, {
-      method: body === undefined ? "GET" : "POST",
+      method,
       headers,
       credentials: "omit",
       signal: viewSignal ? AbortSignal.any([timeoutSignal, viewSignal]) : timeoutSignal,
@@ -128,7 +166,11 @@ async function sendRequest(
     content = { message: text.trim() };
   }
 
+  // The token has expired or was removed.
+  if (response.status === 401 && hasSession) restart();
   if (!response.ok) throw new ApiError(response.status, content);
+
+  staleness.lag_ms = Math.max(staleness.lag_ms, Number(content.lag_ms ?? response.headers.get("z4-lag-ms")));
   return content;
 }
 
@@ -137,6 +179,7 @@ export let recentHours;
 
 export async function fetchSession() {
   const session = await sendRequest("v1/session");
+  hasSession = true;
   recentHours = session.recent_hours;
   return session;
 }
@@ -147,9 +190,13 @@ export const fetchHistory = (brief = false) => sendRequest(`v1/cluster/history${
 export const fetchExplanation = (namespace, id) =>
   sendRequest(`v1/explain?${new URLSearchParams({ namespace, task_id: id })}`, undefined, { cancelWithView: true });
 
+// The RPCs that can read stale data.
+const MAY_BE_STALE = /\/(GetTask|GetNamespace|ListLimits|ListQuotas|ListSchedules)$/;
+
 // Call an RPC. The `reason` of a change is sent as a header, because every method accepts one.
 export async function call(method, message = {}, requestTimeout_ms) {
-  const { reason, ...request } = message;
+  const allowsStale = MAY_BE_STALE.test(method) && !("linearizable" in message);
+  const { reason, ...request } = allowsStale ? { ...message, allowStale: true } : message;
   const response = await sendRequest(`z4.${method}`, request, { reason, requestTimeout_ms });
 
   // A follower may not have applied the change yet. A linearizable read makes it catch up before the view reloads.
@@ -166,7 +213,7 @@ export const runQuery = (query, params = [], settings = {}) => {
   const { cancelWithView = true, timeout_ms = 2000, ...options } = settings;
   return sendRequest(
     "v1/sql",
-    { query, params, timeout_ms, ...options },
+    { query, params, timeout_ms, consistency: "local", ...options },
     {
       cancelWithView,
       requestTimeout_ms: timeout_ms + 8000,
@@ -181,19 +228,14 @@ const toObjects = ({ columns, rows }) =>
 // In `a = 'why?' AND b = ?`, this matches the whole string and then the placeholder.
 const STRING_OR_PLACEHOLDER = /'(?:[^'\\]|\\.)*'|\?/gs;
 
+// Write a string or a number as a SQL literal.
+export const literal = (value) =>
+  typeof value === "number" ? String(value) : `'${value.replaceAll("\\", "\\\\").replaceAll("'", "''")}'`;
+
 // Substitute the parameters into a query, so that the user can run it in another client.
 export const inlineParams = (query, params) => {
-  let index = 0;
-  return query.replace(STRING_OR_PLACEHOLDER, (token) => {
-    if (token !== "?") return token;
-
-    const value = params[index];
-    index += 1;
-    if (typeof value === "number") return String(value);
-
-    const escaped = String(value).replace(/\\/g, "\\\\").replace(/'/g, "''");
-    return `'${escaped}'`;
-  });
+  const remaining = [...params];
+  return query.replace(STRING_OR_PLACEHOLDER, (token) => (token === "?" ? literal(remaining.shift()) : token));
 };
 
 const TRUNCATED_WARNING = 1265;
@@ -212,11 +254,24 @@ export const queryRows = async (query, params, options) => {
 export const describeShown = (rows, order) =>
   rows[0]?.row_count > rows.length ? `${order} (${rows.length} of ${rows[0].row_count})` : order;
 
-// Return [rows, truncated]. A response is truncated at the row limit or at 16 MiB.
-export const queryPage = async (query, params, options) => {
-  const response = await runQuery(query, params, options);
-  return [toObjects(response), response.truncated];
-};
+const PAGE_ROWS = 10_000;
+
+// Return at most `limit` rows. `buildQuery` returns the query for the rows after a row, or for the first ones.
+export async function queryAll(buildQuery, limit, options) {
+  const rows = [];
+  while (rows.length < limit) {
+    const pageRows = Math.min(PAGE_ROWS, limit - rows.length);
+    const response = await runQuery(`${buildQuery(rows.at(-1))} LIMIT ${pageRows}`, [], {
+      ...options,
+      max_rows: PAGE_ROWS,
+    });
+    rows.push(...toObjects(response));
+
+    // A response is also truncated at 16 MiB.
+    if (!response.truncated && response.rows.length < pageRows) break;
+  }
+  return rows;
+}
 
 export const placeholders = (values) => values.map(() => "?").join(", ");
 

@@ -1,9 +1,8 @@
 // Bulk actions on tasks. The matching IDs are read and counted first, and only those tasks are changed.
 
-import { showDialog, h, reasonField } from "./dom.js";
+import { showDialog, h, reasonField, table } from "./dom.js";
 import { download } from "./download.js";
-import { LONG_TIMEOUT_MS, TASK_COLUMNS, call, placeholders, queryRows } from "./api.js";
-import { stateFilter, fetchTasks } from "./search.js";
+import { LONG_TIMEOUT_MS, TASK_COLUMNS, call, literal, placeholders, queryRows } from "./api.js";
 import { formatCount, plural, parseTimestamp } from "./times.js";
 
 const MAX_IDS = 100_000;
@@ -11,34 +10,36 @@ const CHANGE_BATCH_SIZE = 500;
 const EXPORT_BATCH_SIZE = 200;
 const TYPED_CONFIRMATION_THRESHOLD = 1000;
 const MAX_NAMESPACES = 200;
+const MAX_LISTED_VALUES = 10;
 const REDRIVABLE_STATES = ["dead", "expired", "canceled"];
 const PENDING_STATES = ["scheduled", "leased"];
 export const BULK_ACTIONS = {
   run_now: {
-    button: "Run now",
+    label: "Run now",
     submitLabel: "Run",
     done: "set to run",
     states: ["scheduled"],
-    describe: async (names) => `These tasks become due immediately. ${await describeConsumers(names)}`,
+    describe: async (names) => `These tasks become due immediately. ${await describeWorkers(names)}`,
   },
   redrive: {
-    button: "Redrive",
+    label: "Redrive",
     submitLabel: "Redrive",
     done: "redriven",
     states: REDRIVABLE_STATES,
     describe: async (names) =>
-      `Dead tasks become due immediately. Canceled and expired tasks wait until they are due. Attempt counts are reset. ${await describeConsumers(names)}`,
+      `Dead tasks become due immediately. Canceled and expired tasks wait until they are due. Attempt counts are reset. ${await describeWorkers(names)}`,
   },
   cancel: {
-    button: "Cancel",
+    label: "Cancel",
     submitLabel: "Cancel",
     done: "canceled",
     danger: true,
     states: PENDING_STATES,
-    describe: () => "These tasks will not be delivered. To undo this, pause their namespaces and redrive them.",
+    describe: () =>
+      "These tasks will not be delivered again, but a running attempt may finish. To undo this, pause their namespaces and redrive them.",
   },
   purge: {
-    button: "Purge",
+    label: "Purge",
     submitLabel: "Purge",
     done: "purged",
     danger: true,
@@ -47,7 +48,7 @@ export const BULK_ACTIONS = {
   },
 };
 
-async function describeConsumers(names) {
+async function describeWorkers(names) {
   const batch = names.slice(0, MAX_NAMESPACES);
   const [{ n: count }] = await queryRows(
     `SELECT COUNT(DISTINCT name) AS n FROM consumers WHERE namespace IN (${placeholders(batch)})`,
@@ -55,23 +56,57 @@ async function describeConsumers(names) {
   ).catch(() => [{ n: null }]);
 
   if (count === null) return "";
-  if (Number(count)) return `${plural(count, "consumer")} connected.`;
-  return "No consumers are connected. The tasks will wait until one connects.";
+  if (Number(count)) return `${plural(count, "worker")} connected.`;
+  return "No workers are connected. The tasks will wait until one connects.";
 }
 
-// Return the tasks that match the searches and whose current state allows the action. A redrive includes
-// canceled or expired tasks only if the search selects that state.
-export async function findEligibleTasks(searches, state, change) {
-  const isDeadOnly = change === "redrive" && !REDRIVABLE_STATES.includes(state);
-  const states = isDeadOnly ? ["dead"] : BULK_ACTIONS[change].states;
-  const filter = `${stateFilter(state)} AND state IN (${placeholders(states)})`;
-  const columns = "namespace, id, state, deliver_at, group_name, batch, after_batch, batch_result, scope";
-  const tasks = await fetchTasks(searches, columns, MAX_IDS, filter, states);
+// Return the conditions whose matched values the dialog lists. Without any, it lists the errors or the task names.
+function listMatchers({ conditions }) {
+  const matchers = conditions.filter(({ matched }) => matched);
+  return matchers.length ? matchers : [{ matched: "COALESCE(NULLIF(last_error, ''), task_name)" }];
+}
 
-  if (isDeadOnly && !tasks.length) {
-    throw new Error("No matching task is dead. To redrive canceled or expired tasks, filter by that state.");
-  }
-  return tasks;
+// Read the tasks that an action will change, and one more if they exceed the limit. See `runBulkAction` for `picks`.
+async function findEligibleTasks(change, selection, { isAll, tasks: picked }) {
+  // A redrive of all matches includes canceled or expired tasks only if the selection names their state.
+  const namesState = selection.states.some((state) => REDRIVABLE_STATES.includes(state));
+  const states = change === "redrive" && isAll && !namesState ? ["dead"] : BULK_ACTIONS[change].states;
+
+  let filter = `state IN (${states.map(literal).join(", ")})`;
+  if (picked.length) filter += ` AND id ${isAll ? "NOT IN" : "IN"} (${picked.map(({ id }) => literal(id)).join(", ")})`;
+
+  const matched = listMatchers(selection).map(({ matched: expression }, index) => `${expression} AS matched_${index}`);
+  const columns = `namespace, id, state, deliver_at, group_name, batch, after_batch, batch_result, scope, ${matched.join(", ")}`;
+  const tasks = await selection.fetchAll(columns, MAX_IDS + 1, filter);
+  if (tasks.length) return { tasks, states };
+
+  const hint =
+    change === "redrive" && states.length === 1 ? " To redrive canceled or expired tasks, filter by that state." : "";
+  throw new Error(`No matching task is ${states.join(" or ")}.${hint}`);
+}
+
+// Render the most common values by which the tasks have matched, so that the user can notice an unintended match.
+function matchedValuesTable(selection, tasks) {
+  const matchers = listMatchers(selection);
+  const describe = (task) => {
+    const values = matchers.flatMap(({ listMatches = (text) => [text] }, index) =>
+      listMatches(task[`matched_${index}`]),
+    );
+    return [...new Set(values)].filter(Boolean).join(", ") || "(empty)";
+  };
+
+  const groups = [...groupBy(tasks, describe)].sort(([, one], [, other]) => other.length - one.length);
+  const rows = groups.slice(0, MAX_LISTED_VALUES).map(([text, members]) => [text, formatCount(members.length)]);
+  const others = groups.slice(MAX_LISTED_VALUES);
+  const otherTasks = others.reduce((sum, [, members]) => sum + members.length, 0);
+  if (others.length) rows.push([h("i", {}, plural(others.length, "other value")), formatCount(otherTasks)]);
+  return table(
+    [
+      ["Matched value or error", "wrapped"],
+      ["Tasks", "num"],
+    ],
+    rows,
+  );
 }
 
 // This is `Map.groupBy`, which Node.js 20 lacks. The tests run the export in Node.js.
@@ -207,7 +242,7 @@ export async function formatTasks(tasks) {
       const page = await queryRows(
         `SELECT ${TASK_COLUMNS} FROM tasks WHERE namespace = ? AND id IN (${placeholders(left)}) ORDER BY id`,
         [left[0].namespace, ...left.map(({ id }) => id)],
-        { timeout_ms: LONG_TIMEOUT_MS },
+        { timeout_ms: LONG_TIMEOUT_MS, consistency: "linearizable" },
       );
       inputs.push(...page.map(toProduceInput));
       if (!page.length) break;
@@ -231,39 +266,75 @@ async function exportTasks(tasks) {
 }
 
 // Ask for confirmation and apply the action. Resolves to a summary message, or to null if the user dismissed the
-// dialog.
-export async function runBulkAction(change, tasks) {
-  const { submitLabel, done, danger, states, describe } = BULK_ACTIONS[change];
-  const eligible = tasks.filter(({ state }) => states.includes(state));
-  if (!eligible.length) throw new Error(`The selected tasks cannot be ${done}. Only ${states.join(" or ")} tasks can.`);
-
+// dialog. `picks` has the checked `tasks`, or if it `isAll`, the unchecked ones.
+/** @param {{isAll: boolean, tasks: object[]}} picks */
+export async function runBulkAction(change, selection, picks = { isAll: true, tasks: [] }) {
+  const { submitLabel, done, danger, describe } = BULK_ACTIONS[change];
+  const address = location.hash;
+  const { tasks, states } = await findEligibleTasks(change, selection, picks);
+  const eligible = tasks.slice(0, MAX_IDS);
   const names = [...new Set(eligible.map(({ namespace }) => namespace))];
+  const effect = await describe(names);
+  // During the requests, the user may have opened another view or dialog.
+  if (location.hash !== address || document.querySelector("dialog[open]")) return null;
+
+  let picked = "";
+  if (!picks.isAll) picked = `, among the ${formatCount(picks.tasks.length)} that you have checked`;
+  else if (picks.tasks.length) picked = `, except the ${formatCount(picks.tasks.length)} that you have unchecked`;
+
   const taskCount = plural(eligible.length, "task");
   const needsTypedConfirmation = change === "purge" && eligible.length > TYPED_CONFIRMATION_THRESHOLD;
   const progress = h("progress", { max: eligible.length, value: 0, hidden: true, "aria-label": "Progress" });
   const scope = names.length === 1 ? names[0] : plural(names.length, "namespace");
 
-  // A submission that fails may have changed some tasks, which only its export contains.
-  let file = "";
-  let submissions = 0;
-  return showDialog({
+  // After a failed call, another submission continues with that call. Only the first export has all tasks.
+  const calls = planCalls(change, eligible);
+  const outcome = { changed: 0, skipped: 0, repeated: 0, unknown: 0, file: "" };
+  const summarize = () => {
+    const { changed, skipped, repeated, unknown, file } = outcome;
+    const remaining = eligible.length - changed - skipped - repeated - unknown;
+
+    let summary = `${formatCount(changed)}${unknown || remaining ? ` of ${formatCount(eligible.length)}` : ""} ${done}`;
+    if (skipped) summary += `, ${formatCount(skipped)} skipped because their state changed`;
+    if (repeated) summary += `, ${formatCount(repeated)} already ${done} or skipped`;
+    if (unknown) summary += `, ${formatCount(unknown)} with an unknown outcome`;
+    if (remaining) summary += `, ${formatCount(remaining)} not attempted`;
+    return file ? `${summary}; exported to ${file}` : summary;
+  };
+
+  const send = async (batch, form) => {
+    const [{ namespace, state }] = batch;
+    const request = {
+      namespace,
+      change,
+      taskIds: batch.map(({ id }) => id),
+      states: [state],
+      force: form.has("force"),
+    };
+    const wasSent = outcome.unknown > 0;
+    outcome.unknown = batch.length;
+
+    const changed = Number((await call("Collection/ChangeTasks", { ...request, reason: form.get("reason") })).changed);
+    outcome.unknown = 0;
+    outcome.changed += changed;
+    outcome[wasSent ? "repeated" : "skipped"] += batch.length - changed;
+    progress.value += batch.length;
+  };
+
+  await showDialog({
     title: `${submitLabel} ${taskCount} in ${scope}?`,
     submitLabel: `${submitLabel} ${taskCount}`,
     danger,
     body: [
-      h("p", {}, await describe(names)),
-      h(
-        "p",
-        {},
-        "Only these tasks are affected. Tasks that match the search later, or that change state in the meantime, are skipped.",
-      ),
-      tasks.length > eligible.length &&
+      h("p", {}, `${selection.words} This action applies to those that are ${states.join(" or ")}${picked}.`),
+      matchedValuesTable(selection, eligible),
+      tasks.length > MAX_IDS &&
         h(
           "p",
-          {},
-          `${formatCount(tasks.length - eligible.length)} more will be skipped because their state does not allow this action.`,
+          { class: "warn" },
+          `More tasks match. An action changes at most ${taskCount}, so repeat it for the rest.`,
         ),
-      tasks.length >= MAX_IDS && h("p", {}, "More tasks may match. Repeat the action to process the rest."),
+      h("p", {}, `${effect} Tasks that match later, or that change state in the meantime, are skipped.`),
       change === "purge" &&
         h(
           "label",
@@ -293,38 +364,20 @@ export async function runBulkAction(change, tasks) {
       }
       progress.hidden = false;
 
-      if (form.has("save")) file ||= await exportTasks(eligible);
+      if (form.has("save")) outcome.file ||= await exportTasks(eligible);
 
-      const isRepeated = submissions > 0;
-      submissions += 1;
-
-      let changed = 0;
-      let seen = 0;
-      for (const batch of planCalls(change, eligible)) {
-        if (!dialog.open) break;
-        const response = await call("Collection/ChangeTasks", {
-          namespace: batch[0].namespace,
-          change,
-          taskIds: batch.map(({ id }) => id),
-          states: [batch[0].state],
-          force: form.has("force"),
-          reason: form.get("reason"),
-        });
-        changed += Number(response.changed);
-        seen += batch.length;
-        progress.value = seen;
+      try {
+        while (calls.length && dialog.open) {
+          await send(calls[0], form);
+          calls.shift();
+        }
+      } catch (error) {
+        error.message = `${summarize()}. ${error.message}`;
+        throw error;
       }
-
-      const skipped = seen - changed;
-      const remaining = eligible.length - seen;
-      let summary = `${formatCount(changed)} ${done}`;
-      if (skipped) {
-        const outcome = isRepeated ? `already ${done} or skipped` : "skipped";
-        summary += `, ${formatCount(skipped)} ${outcome} because their state changed`;
-      }
-      if (remaining) summary += `, stopped with ${formatCount(remaining)} remaining`;
-      if (file) summary += `; exported to ${file}`;
-      return summary;
     },
   });
+
+  // The user may have closed the dialog after a failure.
+  return progress.value || outcome.unknown ? summarize() : null;
 }

@@ -4,24 +4,25 @@ import { describeShown, queryRows } from "./api.js";
 import { deferred } from "./deferred.js";
 import { h, panel, placeholder, sqlLink, table, timeCell, unavailablePanel } from "./dom.js";
 import { toTask } from "./links.js";
-import { localizeTimestamps, plural } from "./times.js";
+import { formatRate, localizeTimestamps, plural } from "./times.js";
 
 const MAX_ROWS = 12;
 const MAX_ROWS_PER_KIND = 4;
 // The keys of `detail` that only SQL shows.
 const HIDDEN_KEYS = ["task_ids", "last_at"];
 
-function formatValue(value) {
+function formatValue(value, name) {
   if (value === null) return "none";
+  if (typeof value === "number" && name.startsWith("rate_limit")) return formatRate(value);
   if (typeof value !== "object") return value;
-  if ("new" in value) return `${formatValue(value.old ?? null)} → ${formatValue(value.new)}`;
+  if ("new" in value) return `${formatValue(value.old ?? null, name)} → ${formatValue(value.new, name)}`;
   return `(${formatPairs(value)})`;
 }
 
 const formatPairs = (pairs) =>
   Object.entries(pairs)
     .filter(([name, value]) => value !== null && !HIDDEN_KEYS.includes(name))
-    .map(([name, value]) => `${name}: ${formatValue(value)}`)
+    .map(([name, value]) => `${name}: ${formatValue(value, name)}`)
     .join(", ");
 
 const describeDetail = (detail) => formatPairs(JSON.parse(detail) ?? {});
@@ -30,7 +31,7 @@ const cells = ({ namespace, at, kind, user, address, reason, task_id: id, tasks,
   timeCell(at),
   h(
     "span",
-    { title: describeDetail(detail) },
+    {},
     h("b", {}, kind.replaceAll("_", " ")),
     id
       ? [" ", h("a", { class: "mono", href: toTask(namespace, id) }, `…${id.slice(-7)}`)]
@@ -60,7 +61,7 @@ export const changesPanel = (title, conditions, params, emptyText) =>
         describeShown(rows, "the latest of each kind"),
         rows.length
           ? table(
-              ["Time", ["Change", "truncated"], ["User and reason", "truncated"]],
+              ["Time", ["Change", "wrapped"], ["User and reason", "wrapped"]],
               rows.map(cells),
               rows.map(({ at, kind }) => `${at} ${kind}`),
             )

@@ -22,6 +22,7 @@ const STEPS_S = [1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10_800, 21_600, 86_400,
 // The distances between the labels of a time axis from which each chart chooses.
 const multiples = (unit_ms, ...counts) => counts.map((count) => count * unit_ms);
 const HISTOGRAM_TICKS_MS = [
+  30 * SECOND_MS,
   ...multiples(MINUTE_MS, 1, 2, 5, 10, 30),
   ...multiples(HOUR_MS, 1, 2, 6, 12),
   ...multiples(DAY_MS, 1, 2, 7),

@@ -2,8 +2,9 @@
 
 import { clusterView, fetchClusterStatus } from "./cluster.js";
 import { expireDeferred, resetDeferred } from "./deferred.js";
-import { h, disableActions, icon, logo, readField, stateIcon } from "./dom.js";
+import { UNCHANGED, button, h, disableActions, icon, logo, readField, stateIcon } from "./dom.js";
 import { errorListView, errorView } from "./errors.js";
+import { findTaskAddress } from "./filters.js";
 import { installShortcuts } from "./keyboard.js";
 import { keysView } from "./keys.js";
 import {
@@ -11,15 +12,14 @@ import {
   toCluster,
   toErrors,
   toKeys,
-  toNames,
   toNamespaces,
   toSchedules,
   toSql,
-  toTask,
   toTasks,
+  toWorkers,
 } from "./links.js";
-import { namesView } from "./names.js";
-import { namespaceView, namespaceListView } from "./namespaces.js";
+import { namespaceView } from "./namespace.js";
+import { namespaceListView } from "./namespaces.js";
 import { overviewView } from "./overview.js";
 import {
   ApiError,
@@ -27,20 +27,23 @@ import {
   AbortedError,
   requestCredentialsFromTabs,
   call,
+  clearStorage,
   signIn as authenticate,
   fetchSession,
   signOut,
+  staleness,
   abortViewRequests,
   truncationNotes,
 } from "./api.js";
 import { findSelectedElement, patchChildren } from "./patch.js";
 import { isPinned, pin, pinList, unpin } from "./pins.js";
 import { schedulesView } from "./schedules.js";
-import { isId, findTaskById } from "./search.js";
+import { InvalidSelection } from "./selection.js";
 import { sqlView } from "./sql.js";
 import { taskView } from "./task.js";
 import { taskListView } from "./tasks.js";
-import { formatTime, formatCount, isLocal, setLocal } from "./times.js";
+import { formatDuration, formatTime, formatCount, isLocal, setLocal } from "./times.js";
+import { workersView } from "./workers.js";
 
 // The views, keyed by the first segment of their URL. Pressing `g` and then a view's `key` opens it.
 /**
@@ -70,12 +73,12 @@ const VIEWS = {
     key: "e",
     iconPath: "M8 2l6.5 11.5h-13zM8 6.5v3.2M8 11.5v.2",
   },
-  names: {
-    load: namesView,
-    title: "Names",
-    href: toNames(),
-    key: "a",
-    iconPath: "M2.5 2.5h5l6 6-5 5-6-6zM5.3 5.3v.1",
+  workers: {
+    load: workersView,
+    title: "Workers",
+    href: toWorkers(),
+    key: "w",
+    iconPath: "M2.5 3h11v4h-11zM2.5 9h11v4h-11zM5 5v.1M5 11v.1",
   },
   namespaces: {
     load: (currentRoute, context) =>
@@ -116,6 +119,8 @@ const MAX_RETRY_S = 10;
 const TOAST_MS = 10_000;
 const HEALTH_POLL_MS = 2000;
 const HEALTH_TIMEOUT_MS = 5000;
+// An ordinary failover causes a shorter lag.
+const STALE_MS = 5000;
 const LOADING_DELAY_MS = 400;
 
 /**
@@ -129,8 +134,6 @@ const LOADING_DELAY_MS = 400;
 let session;
 /** @type {Page | null} The page that is displayed for the current URL, or null until one has been rendered. */
 let displayedPage = null;
-/** @type {{page: Page, nodes: Node[], user: string | null} | null} The view that the sign-in form has replaced. */
-let suspended = null;
 /** @type {string | null} The leader's ID, which is empty if there is none, or null before the first poll. */
 let leader = null;
 let dataTimestamp = 0;
@@ -155,24 +158,11 @@ const clusterName = h("span", {}, location.hostname);
 const hasRole = (role) => session.roles.includes(role);
 
 const showToast = (text, undo) => {
-  const line = h(
-    "div",
-    {},
-    text,
-    undo &&
-      h(
-        "button",
-        {
-          type: "button",
-          class: "button quiet",
-          onclick: () => {
-            line.remove();
-            runAction(undo, "Undone");
-          },
-        },
-        "Undo",
-      ),
-  );
+  const onUndo = () => {
+    line.remove();
+    runAction(undo, "Undone");
+  };
+  const line = h("div", {}, text, undo && button("Undo", onUndo, "quiet"));
 
   toasts.replaceChildren(line);
   setTimeout(() => line.remove(), TOAST_MS);
@@ -193,12 +183,14 @@ const copy = async (text) => {
 };
 
 // Run `change`, report the outcome in a toast and refresh the view. `change` resolves to null if the user dismissed its
-// dialog. Its result is passed to `undo`, and to `done` if that is a function.
+// dialog. Its result is passed to `done` if that is a function, and to `undo`. Without `done`, the result is the
+// message. Without `undo`, the result can have one.
 async function runAction(change, done, undo) {
   try {
     const result = await change();
     if (result === null) return;
-    showToast(typeof done === "function" ? done(result) : done, undo && (() => undo(result)));
+    if (result === UNCHANGED) return showToast("Nothing was changed");
+    showToast(typeof done === "function" ? done(result) : (done ?? result), undo ? () => undo(result) : result?.undo);
   } catch (error) {
     showToast(error.message);
     return refresh();
@@ -246,10 +238,10 @@ const renderNav = (view) =>
 // Render the pinned views, and the button that pins the current one.
 function renderPins() {
   patchChildren(pins, pinList(renderPins));
-  const button = main.querySelector(".pin");
+  const toggle = main.querySelector(".pin");
   const isOn = isPinned(location.hash);
-  button?.setAttribute("aria-pressed", String(isOn));
-  button?.replaceChildren(isOn ? "Unpin" : "Pin");
+  toggle?.setAttribute("aria-pressed", String(isOn));
+  toggle?.replaceChildren(isOn ? "Unpin" : "Pin");
 }
 
 /** @param {Page} page */
@@ -266,22 +258,14 @@ function renderView(page, currentRoute) {
     currentRoute.view === "overview"
       ? ""
       : h("button", { type: "button", class: "button optional pin", "data-key": "pin", onclick: togglePin }),
-    h(
-      "button",
-      {
-        type: "button",
-        class: "button",
-        onclick: () => copy(new URL(share ?? (location.hash || "#/"), location.href).href),
-      },
-      "Copy link",
-    ),
+    button("Copy link", () => copy(new URL(share ?? (location.hash || "#/"), location.href).href)),
   );
 
   if (!displayedPage) main.replaceChildren();
   patchChildren(main, [...content.childNodes]);
   main.removeAttribute("aria-busy");
   displayedPage = page;
-  dataTimestamp = dataAt ?? Date.now();
+  dataTimestamp = (dataAt ?? Date.now()) - staleness.lag_ms;
   updateLiveIndicator();
   renderPins();
 
@@ -294,30 +278,16 @@ function renderView(page, currentRoute) {
 // Forget the displayed view, so that the next one starts without its input and selection.
 function resetView() {
   displayedPage = null;
-  suspended = null;
   viewState = {};
   resetDeferred();
   stale.replaceChildren();
 }
 
-// Display the view that the sign-in form has replaced, with its input.
-function resumeView({ nodes, page }) {
-  main.replaceChildren(...nodes);
-  displayedPage = page;
-  suspended = null;
-}
-
-// Replace the previous view with a message that contains `progress`, and a button that stops the loading.
-function showLoading(currentRoute, progress) {
+// Replace the previous view with a message and a button that stops the loading.
+function showLoading(currentRoute) {
   renderNav(currentRoute.view);
   main.replaceChildren(
-    h(
-      "p",
-      { class: "empty" },
-      progress,
-      " ",
-      h("button", { type: "button", class: "button", onclick: abortViewRequests }, "Stop"),
-    ),
+    h("p", { class: "empty" }, h("span", { role: "status" }, "Loading..."), " ", button("Stop", abortViewRequests)),
   );
 }
 
@@ -334,7 +304,7 @@ function chooseWait_s(refreshInterval_s, elapsed_s, backoffFactor) {
 // section and may take longer.
 async function refresh({ force = false } = {}) {
   clearTimeout(timer);
-  // A later refresh, or signing out, makes the outcome of this one obsolete.
+  // A later refresh makes the outcome of this one obsolete.
   latestRenderId += 1;
   const renderId = latestRenderId;
   const currentRoute = parseRoute();
@@ -346,24 +316,14 @@ async function refresh({ force = false } = {}) {
   if (displayedPage?.isStatic) {
     refreshInterval_s = 0;
   } else if (force || !document.hidden) {
-    const progress = h("span", { role: "status" }, "Loading...");
     const loadingTimer = setTimeout(() => {
-      if (renderId !== latestRenderId || displayedPage || isSigningIn()) return;
-      showLoading(currentRoute, progress);
+      if (renderId === latestRenderId && !displayedPage) showLoading(currentRoute);
     }, LOADING_DELAY_MS);
-    const context = {
-      session,
-      hasRole,
-      runAction,
-      copy,
-      force,
-      viewState,
-      reload: () => refresh({ force: true }),
-      reportProgress: (text) => progress.replaceChildren(text),
-    };
+    const context = { session, hasRole, runAction, copy, force, viewState, reload: () => refresh({ force: true }) };
 
     try {
       truncationNotes.clear();
+      staleness.lag_ms = 0;
       if (force) expireDeferred();
       const page = await VIEWS[currentRoute.view].load(currentRoute, context);
       if (renderId !== latestRenderId) return;
@@ -373,12 +333,13 @@ async function refresh({ force = false } = {}) {
       refreshInterval_s = page.refreshInterval_s ?? DEFAULT_REFRESH_S;
       backoffFactor = page.waitedForCharts ? 1 : REFRESH_BACKOFF_FACTOR;
 
-      if (suspended) resumeView(suspended);
       renderView(page, currentRoute);
-      stale.replaceChildren();
+      const age = `This peer cannot confirm that it is current. The data shown may be up to ${formatDuration(staleness.lag_ms)} old.`;
+      patchChildren(stale, staleness.lag_ms >= STALE_MS && h("div", { class: "notice" }, stateIcon("late"), age));
     } catch (error) {
       if (renderId !== latestRenderId) return;
-      if (error.status === 401) return showSignIn(error.message);
+      if (error instanceof InvalidSelection)
+        return renderView(messageView("Invalid link", h("p", {}, error.message)), currentRoute);
       if (error instanceof AbortedError) return showStopped(currentRoute);
       failures += 1;
       showError(error, currentRoute);
@@ -404,20 +365,20 @@ const showStopped = (currentRoute) =>
     messageView(
       "Stopped",
       h("p", {}, "Loading was stopped before the view was complete."),
-      h("button", { type: "button", class: "button", onclick: () => refresh({ force: true }) }, "Reload"),
+      button("Reload", () => refresh({ force: true })),
     ),
     currentRoute,
   );
 
 const ERROR_TITLES = { 403: "Permission denied", 404: "Not found" };
 
-// Show an error instead of the view, or above it if there is earlier data or a sign-in form to keep.
+// Show an error instead of the view, or above it if there is earlier data to keep.
 function showError(error, currentRoute) {
   if (!(error instanceof ApiError || error instanceof UnreachableError)) console.error(error);
   const message = /[.!?]$/.test(error.message) ? error.message : `${error.message}.`;
 
   const hasData = displayedPage && !displayedPage.isMessage;
-  if (!hasData && !isSigningIn()) {
+  if (!hasData) {
     const title = ERROR_TITLES[error.status] ?? "Cannot load this view";
     renderView(messageView(title, h("p", {}, message), h("p", {}, "Retrying automatically.")), currentRoute);
     return;
@@ -439,7 +400,7 @@ function showError(error, currentRoute) {
 function describeMissingLeader(members) {
   const voters = members.filter(({ voter }) => voter).length;
   const quorum = Math.floor(voters / 2) + 1;
-  return `No leader since ${formatTime(Date.now())}. Writes and deliveries are stopped until a quorum (${quorum} of ${voters} voters) is reachable.`;
+  return `No leader. Writes and deliveries are stopped until a quorum (${quorum} of ${voters} voters) is reachable.`;
 }
 
 // Report that this peer is unreachable, with links to the current view on the other peers.
@@ -497,7 +458,7 @@ async function pollHealth() {
     }
   }
 
-  // A problem is rendered only when it starts, because its text contains the time.
+  // A problem is rendered only when it starts, so that a screen reader announces it once.
   const hasChanged = previousLeader !== leader || wasDisconnected !== isDisconnected;
   if (problem === null || (problem !== undefined && hasChanged)) showOutage(problem);
   if (wasDisconnected !== isDisconnected) updateLiveIndicator();
@@ -510,8 +471,7 @@ function userInfo() {
   if (!session.user) return h("div", {}, "Authentication is disabled");
 
   const roles = hasRole("admin") ? "admin" : session.roles.join(", ") || "none";
-  const signOutButton = h("button", { type: "button", class: "button quiet", onclick: onSignOut }, "Sign out");
-  return h("div", {}, `${session.user} (roles: ${roles}). `, signOutButton);
+  return h("div", {}, `${session.user} (roles: ${roles}). `, button("Sign out", signOut, "quiet"));
 }
 
 // Show the leader, the number of reachable peers and the current user at the bottom of the sidebar.
@@ -540,17 +500,11 @@ async function updateFooter() {
   }
 }
 
-const isSigningIn = () => main.querySelector(".sign-in") !== null;
+const UNREVOKED =
+  "You are signed out in this browser, but the peer did not confirm it. The token of a password login may remain valid for up to a day.";
 
-function showSignIn(problem) {
-  main.removeAttribute("aria-busy");
-  if (isSigningIn()) return;
-  if (displayedPage && !displayedPage.isMessage) {
-    suspended = { page: displayedPage, nodes: [...main.childNodes], user: session.user };
-  }
-  displayedPage = null;
-
-  const errorMessage = h("p", { class: "bad", role: "alert" }, problem);
+function showSignIn() {
+  const errorMessage = h("p", { class: "bad", role: "alert" }, parseRoute().query.has("unrevoked") && UNREVOKED);
   const field = (title, attributes) => h("label", {}, title, h("input", attributes));
   const methods = {
     token: [field("Token", { name: "token", type: "password", required: true, autocomplete: "current-password" })],
@@ -562,13 +516,10 @@ function showSignIn(problem) {
 
   const fields = h("div", {});
   const onSelect = (method) => {
+    const other = method === "token" ? "password" : "token";
     fields.replaceChildren(
       ...methods[method],
-      h(
-        "button",
-        { type: "button", class: "button quiet", onclick: () => onSelect(method === "token" ? "password" : "token") },
-        method === "token" ? "Use a password instead" : "Use a token instead",
-      ),
+      button(`Use a ${other} instead`, () => onSelect(other), "quiet"),
     );
     fields.querySelector("input")?.focus();
   };
@@ -577,8 +528,7 @@ function showSignIn(problem) {
     event.preventDefault();
     const input = Object.fromEntries(new FormData(event.target));
     try {
-      session = await authenticate({ ...input, token: readField(event.target, "token") });
-      onSignedIn();
+      onSignedIn(await authenticate({ ...input, token: readField(event.target, "token") }));
     } catch (error) {
       const unknown = input.token ? "Invalid token." : "Invalid user name or password.";
       errorMessage.replaceChildren(error.status === 401 ? unknown : error.message);
@@ -598,7 +548,7 @@ function showSignIn(problem) {
           {},
           "Use a token from ",
           h("code", {}, "z4 user add"),
-          ", or your SQL user name and password. Credentials are stored only in this browser's memory, until you close the last tab.",
+          ", or your SQL user name and password. Credentials are stored only in this browser's memory, until you close or reload the last tab.",
         ),
         fields,
         errorMessage,
@@ -609,16 +559,6 @@ function showSignIn(problem) {
   onSelect("token");
 }
 
-// Sign out in all tabs. The other tabs show the sign-in form after their next request.
-function onSignOut() {
-  signOut();
-  clearTimeout(timer);
-  latestRenderId += 1;
-  footer.replaceChildren();
-  resetView();
-  showSignIn();
-}
-
 async function onSearch(event) {
   event.preventDefault();
   const field = event.target.elements.find;
@@ -626,12 +566,7 @@ async function onSearch(event) {
   if (!text) return;
   field.blur();
 
-  const task = isId(text) && (await findTaskById(text).catch(() => null));
-  // A pasted link, such as https://z4.example.com/#/tasks/shop/ID, opens its task on this peer.
-  const pastedRoute = /#(\/tasks\/\S+)$/.exec(text)?.[1];
-  if (task) location.hash = toTask(task.namespace, task.id);
-  else if (pastedRoute) location.hash = pastedRoute;
-  else location.hash = toTasks({ q: text });
+  location.hash = (await findTaskAddress(text)) ?? toTasks({ q: text });
   field.value = "";
 }
 
@@ -709,7 +644,7 @@ function renderLayout() {
             () => (isLocal() ? "local" : "utc"),
             (value) => {
               setLocal(value === "local");
-              refresh({ force: true });
+              if (session) refresh({ force: true });
             },
           ),
           toggleGroup(
@@ -751,32 +686,32 @@ document.addEventListener("visibilitychange", () => {
 
 async function start() {
   try {
-    session = await fetchSession();
+    onSignedIn(await fetchSession());
   } catch (error) {
     if (error.status !== 401) {
       main.replaceChildren(h("p", {}, `${error.message} Retrying automatically.`));
       return setTimeout(start, 2000);
     }
-    if (await requestCredentialsFromTabs()) session = await fetchSession().catch(() => null);
-    if (!session) return showSignIn();
+    showSignIn();
+    return requestCredentialsFromTabs(() => fetchSession().then(onSignedIn, () => {}));
   }
-
-  onSignedIn();
 }
 
-function onSignedIn() {
+function onSignedIn(newSession) {
+  session = newSession;
   if (session.cluster) clusterName.replaceChildren(session.cluster);
 
-  // Input that one user has left must not be shown to another.
-  if (suspended && suspended.user === session.user) {
-    resumeView(suspended);
-  } else {
-    resetView();
-    main.replaceChildren();
+  // The previous user may have left without signing out. The address can contain that user's search or query.
+  const user = session.user ?? "";
+  if ((localStorage.getItem("z4-user") ?? user) !== user) {
+    clearStorage();
+    history.replaceState(null, "", "#/");
   }
+  localStorage.setItem("z4-user", user);
 
+  main.replaceChildren();
   refresh({ force: true });
-  if (leader === null) pollHealth();
+  pollHealth();
 }
 
 renderLayout();

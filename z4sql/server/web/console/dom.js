@@ -22,6 +22,21 @@ export const h = (tag, attributes, ...children) => populate(document.createEleme
 export const svgElement = (tag, attributes, ...children) =>
   populate(document.createElementNS(SVG_NAMESPACE, tag), attributes, children);
 
+export const link = (text, href, kind) => h("a", { href, class: kind }, text);
+export const button = (text, onclick, kind = "") =>
+  h("button", { type: "button", class: `button ${kind}`, onclick }, text);
+export const muted = (...text) => h("span", { class: "muted" }, text);
+export const pausedTag = (text = "paused") => h("span", { class: "tag paused" }, text);
+export const fact = (name, ...value) => [h("dt", {}, name), h("dd", {}, value)];
+
+export const statistic = (name, value, note, isAlarm) =>
+  h(
+    "div",
+    { "data-key": name, class: isAlarm && "alarm" },
+    fact(name, value),
+    note && h("dd", { class: "note" }, note),
+  );
+
 // Each state has a label and a shape, so that it is not conveyed by color alone.
 const CIRCLE = "M7 1.75a5.25 5.25 0 1 0 0 10.5a5.25 5.25 0 1 0 0-10.5";
 const STATE_ICONS = {
@@ -98,7 +113,8 @@ export const actionButton = (text, onclick, kind = "") =>
       "data-action": true,
       disabled: Boolean(disabledReason),
       title: disabledReason,
-      onclick,
+      // A double click acts once.
+      onclick: (event) => event.detail < 2 && onclick(),
     },
     text,
   );
@@ -235,6 +251,8 @@ export const showDialog = ({ title, body, submitLabel, danger = false, run }) =>
 
     document.body.append(dialog);
     dialog.showModal();
+    // The focused button is at the end, but the user must see the title and any warning first.
+    dialog.scrollTop = 0;
   });
 
 // Return the text of a form's field, without the spaces around it.
@@ -253,10 +271,10 @@ export const reasonField = () =>
   );
 
 // Confirm a change, and pass the reason and the form data to `run`.
-export const confirmChange = (title, text, submitLabel, run) =>
+export const confirmChange = (title, text, submitLabel, run, details) =>
   showDialog({
     title,
-    body: [h("p", {}, text), reasonField()],
+    body: [h("p", {}, text), details, reasonField()],
     submitLabel,
     danger: true,
     run: (form) => run(form.get("reason"), form),
@@ -264,3 +282,27 @@ export const confirmChange = (title, text, submitLabel, run) =>
 
 export const confirmAction = (title, text, submitLabel) =>
   showDialog({ title, body: h("p", {}, text), submitLabel, danger: true, run: () => true });
+
+// The string with which each text field was created.
+const originalTexts = new WeakMap();
+
+export const textField = (text, name, attributes) => {
+  const lines = attributes.rows || /[\r\n]/.test(text);
+  const element = h(lines ? "textarea" : "input", { name, ...attributes });
+  element.value = text;
+  originalTexts.set(element, text);
+  return element;
+};
+
+// Return a text field's value with its original line ends, which browsers replace with line feeds.
+export function readText(field) {
+  const text = originalTexts.get(field);
+  if (field.value === text.replace(/\r\n?/g, "\n")) return text;
+
+  const [lineEnd = "\n", otherLineEnd] = new Set(text.match(/\r\n?|\n/g));
+  if (otherLineEnd) throw new Error("This text mixes line ends, which a browser cannot preserve. Change it with z4t.");
+  return field.value.replaceAll("\n", lineEnd);
+}
+
+// The result of a form in which nothing was edited.
+export const UNCHANGED = Symbol("unchanged");

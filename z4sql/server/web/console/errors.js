@@ -1,30 +1,34 @@
 // The Errors view, which groups failures by their cause, and the view of one such group.
 
-import { describeShown, placeholders, queryRows } from "./api.js";
-import { findEligibleTasks, runBulkAction } from "./bulk_actions.js";
+import { describeShown, literal, queryRows } from "./api.js";
+import { runBulkAction } from "./bulk_actions.js";
 import { barsFromRows, chooseStep_s, legend, sparkline, taskHistogram } from "./charts.js";
+import { countLink } from "./counts.js";
 import { deferred } from "./deferred.js";
 import {
   actionButton,
   countCell,
   emptyState,
   h,
+  link,
   panel,
   placeholder,
   sqlLink,
+  statistic,
   table,
   timeCell,
   unavailablePanel,
   viewHeader,
 } from "./dom.js";
-import { SUMMARY_OPTIONS, SUMMARY_REFRESH_S, filterForm, planSummary } from "./filters.js";
-import { toError, toErrors, toTask, toTasks } from "./links.js";
-import { exactTerm } from "./search.js";
-import { TASK_COLUMNS, taskTable } from "./tasks.js";
+import { SUMMARY_OPTIONS, SUMMARY_REFRESH_S, filterForm } from "./filters.js";
+import { toError, toErrors, toNamespace, toTask } from "./links.js";
+import { TaskSelection, matchNamespaces } from "./selection.js";
+import { TASK_COLUMNS, taskTable } from "./task_table.js";
 import { formatCount, formatPercent, formatRelative, formatTime, parseTimestamp, plural } from "./times.js";
 
 const MAX_GROUPS = 50;
 const MAX_TASKS = 50;
+const MAX_MESSAGES = 20;
 const MAX_WORKERS = 10;
 const MIN_TREND_MS = 600_000;
 const SPARK_BARS = 24;
@@ -39,43 +43,47 @@ const listDistinct = (expression) => `GROUP_CONCAT(DISTINCT ${expression} SEPARA
 const mergeLists = (...lists) =>
   [...new Set(lists.flatMap((list) => list?.split("\n") ?? []))].filter(Boolean).sort().join(", ");
 
-// The failures of the tasks that match a search, as the FROM and WHERE clauses of a query on their failures.
-// The server caches all columns except the traceback, the log and the arguments.
-class Failures {
-  constructor(search) {
-    this.search = search;
-  }
+const LAST_ERROR = "COALESCE(last_error, '') COLLATE utf8mb4_0900_bin";
 
-  // Return the clauses and their parameters. `fingerprints` optionally selects some groups.
-  clauses(fingerprints = []) {
-    const { bounds, boundParams, where, params, failuresTable, hasTerms } = this.search;
-    const selected = fingerprints.length ? `IN (${placeholders(fingerprints)})` : "IS NOT NULL";
-    let sql = `FROM ${failuresTable} WHERE ${bounds} AND fingerprint ${selected}`;
-    const values = [...boundParams, ...fingerprints];
+// Return the FROM and WHERE clauses for the failures of the selected tasks. `fingerprints` optionally selects some
+// groups. The server caches all columns except the traceback, the log and the arguments.
+function fromFailures({ bounds, where }, fingerprints = []) {
+  const selected = fingerprints.length ? `IN (${fingerprints.map(literal).join(", ")})` : "IS NOT NULL";
+  const ofTasks = where === bounds ? "" : ` AND task_id IN (SELECT id FROM tasks WHERE ${where})`;
+  return `FROM task_failures WHERE ${bounds} AND fingerprint ${selected}${ofTasks}`;
+}
 
-    if (hasTerms) {
-      sql += ` AND task_id IN (SELECT id FROM tasks WHERE ${where})`;
-      values.push(...params);
-    }
-    return [sql, values];
-  }
+const queryFailures = (sql) => queryRows(sql, [], { ...SUMMARY_OPTIONS, max_rows: 10_000 });
 
-  select(columns, fingerprints, rest) {
-    const [clauses, params] = this.clauses(fingerprints);
-    return queryRows(`SELECT ${columns}\n${clauses}\n${rest}`, params, { ...SUMMARY_OPTIONS, max_rows: 10_000 });
-  }
+// Narrow a selection to those of its tasks that have one of `states`, which are values of the column `state`.
+function narrowStates(selection, states) {
+  const toColumnValue = (name) => (["overdue", "failing"].includes(name) ? "scheduled" : name);
+  const common = selection.states.filter((name) => states.includes(toColumnValue(name)));
+  return selection.with({ state: (common.length ? common : states).join(",") });
+}
+
+// Return the selections behind the numbers of a group. A task that died of another cause is not among its dead ones.
+function selectGroup(selection, fingerprint) {
+  const tasks = selection.withTerm(`fingerprint:${fingerprint}`);
+  const latest = selection.with({ cause: fingerprint });
+  return {
+    tasks,
+    latest,
+    retrying: narrowStates(tasks, ["scheduled", "leased"]),
+    dead: narrowStates(latest, ["dead"]),
+  };
 }
 
 // The inner query merges similar failures, so that the expensive string functions run on few rows.
-function fetchGroups(failures, fingerprints) {
-  const [clauses, params] = failures.clauses(fingerprints);
-  return queryRows(
+async function fetchGroups(selection, fingerprints) {
+  const groups = await queryFailures(
     `WITH similar AS (
-  SELECT fingerprint, task_name, state, worker, last_worker, MAX(error COLLATE utf8mb4_0900_bin) AS error, COUNT(*) AS n,
+  SELECT fingerprint, task_name, state, worker, last_worker, COUNT(*) AS n,
+    MIN(error COLLATE utf8mb4_0900_bin) AS error, MAX(error COLLATE utf8mb4_0900_bin) AS other_error,
     SUM(occurrences) AS occurrences, MIN(first_at) AS first_at, MAX(last_at) AS last_at
-  ${clauses}
+  ${fromFailures(selection, fingerprints)}
   GROUP BY fingerprint, task_name, state, worker, last_worker)
-SELECT fingerprint, MAX(error) AS error, SUM(n) AS tasks, SUM(occurrences) AS occurrences, SUM(n * (state = 'dead')) AS dead,
+SELECT fingerprint, MIN(error) AS error, MAX(other_error) AS other_error, SUM(n) AS tasks, SUM(occurrences) AS occurrences,
   SUM(n * (state IN ('scheduled', 'leased'))) AS retrying, SUM(n * (state = 'done')) AS done,
   MIN(first_at) AS first_at, MAX(last_at) AS last_at, ${listDistinct("task_name")} AS names,
   ${listDistinct(hostOf("worker"))} AS first_hosts,
@@ -84,75 +92,75 @@ SELECT fingerprint, MAX(error) AS error, SUM(n) AS tasks, SUM(occurrences) AS oc
   ${listDistinct(releaseOf("last_worker"))} AS last_releases,
   COUNT(*) OVER () AS row_count
 FROM similar GROUP BY fingerprint ORDER BY tasks DESC, fingerprint LIMIT ${MAX_GROUPS}`,
-    params,
+  );
+  if (!groups.length) return groups;
+
+  const deaths = await narrowStates(selection, ["dead"]).select(
+    `error_fingerprint AS fingerprint, COUNT(*) AS n, MIN(${LAST_ERROR}) AS error, MAX(${LAST_ERROR}) AS other_error`,
+    `AND ${selection.inStates} AND error_fingerprint IN (${groups.map(({ fingerprint }) => literal(fingerprint)).join(", ")}) GROUP BY fingerprint`,
     SUMMARY_OPTIONS,
   );
+
+  // A group is labeled with the message of a task that "Redrive all" would change.
+  for (const group of groups) {
+    const dead = deaths.find(({ fingerprint }) => fingerprint === group.fingerprint);
+    const messages = [group, dead].filter(Boolean).flatMap(({ error, other_error }) => [error, other_error]);
+    Object.assign(group, {
+      dead: dead?.n ?? 0,
+      error: (dead ?? group).error,
+      hasSeveralMessages: new Set(messages).size > 1,
+    });
+  }
+  return groups;
 }
 
 // Count the tasks of each group by the time at which they first had its error. Resolves to a function that returns the
 // bars of a fingerprint. All groups share one time axis, which starts shortly before the first failure.
-async function fetchTrends(failures, groups, maxBars) {
+async function fetchTrends(selection, groups, maxBars) {
   const first = Math.min(...groups.map(({ first_at: at }) => parseTimestamp(at)));
   const last = Math.max(...groups.map(({ last_at: at }) => parseTimestamp(at)));
-  const to = Math.max(last + 1000, Math.min(Date.now(), failures.search.to));
+  const to = Math.max(last + 1000, Math.min(Date.now(), selection.to ?? Infinity));
   const from = to - Math.max(MIN_TREND_MS, 1.1 * (to - first));
   const step_s = chooseStep_s(from, to, maxBars);
 
-  const rows = await failures.select(
-    `fingerprint, UNIX_TIMESTAMP(first_at) DIV ${step_s} AS slot, state, 1 AS tried, COUNT(*) AS n`,
-    groups.map(({ fingerprint }) => fingerprint),
-    "GROUP BY fingerprint, slot, state",
+  const fingerprints = groups.map(({ fingerprint }) => fingerprint);
+  const rows = await queryFailures(
+    `SELECT fingerprint, UNIX_TIMESTAMP(first_at) DIV ${step_s} AS slot, state, 1 AS tried, COUNT(*) AS n ${fromFailures(selection, fingerprints)} GROUP BY fingerprint, slot, state`,
   );
 
   const byGroup = Map.groupBy(rows, ({ fingerprint }) => fingerprint);
   return (fingerprint) => barsFromRows(byGroup.get(fingerprint) ?? [], from, to, step_s);
 }
 
-// Redrive the dead tasks whose last failure belongs to the group. Tasks that died of another cause are left alone.
-const redriveButton = (search, { fingerprint, dead }, { hasRole, runAction }, kind) => {
-  const redrive = async () => {
-    const where = `${search.where} AND error_fingerprint = ?`;
-    const params = [...search.params, fingerprint];
-    const tasks = await findEligibleTasks([{ ...search, where, params }], "dead", "redrive");
-    if (!tasks.length) throw new Error("No dead task has this error as its last error.");
-    return runBulkAction("redrive", tasks);
-  };
-
-  return (
-    hasRole("operate") &&
-    Number(dead) > 0 &&
-    actionButton("Redrive all", () => runAction(redrive, (message) => message), kind)
-  );
-};
+const redriveButton = (text, count, dead, { hasRole, runAction }, kind) =>
+  hasRole("operate") && count > 0 && actionButton(text, () => runAction(() => runBulkAction("redrive", dead)), kind);
 
 const twoLines = (first, second) => [h("div", {}, first), h("div", { class: "muted", title: second }, second)];
 
 export async function errorListView({ query }, context) {
-  const { filters, search, note, sharedFilters } = await planSummary(query);
+  const selection = TaskSelection.fromQuery(query);
   const canRedrive = context.hasRole("operate");
+  const groups = await fetchGroups(selection);
+  const trendOf = groups.length ? await fetchTrends(selection, groups, SPARK_BARS) : null;
 
-  const failures = new Failures(search);
-  const groups = search ? await fetchGroups(failures) : [];
-  const trendOf = groups.length ? await fetchTrends(failures, groups, SPARK_BARS) : null;
-
-  const cells = (group) => [
-    twoLines(
-      h(
-        "a",
-        { class: "mono", href: toError(group.fingerprint, filters), title: group.error },
-        group.error || "no error message",
+  const cells = (group) => {
+    const { tasks, retrying, dead } = selectGroup(selection, group.fingerprint);
+    const href = toError(group.fingerprint, selection.params);
+    return [
+      twoLines(
+        h("a", { class: "mono", href, title: group.error }, group.error || "no error message"),
+        `${group.hasSeveralMessages ? "One of several messages, in " : ""}${mergeLists(group.names)}`,
       ),
-      mergeLists(group.names),
-    ),
-    trendOf && sparkline(trendOf(group.fingerprint)),
-    countCell(group.tasks),
-    countCell(group.retrying),
-    countCell(group.dead),
-    timeCell(group.first_at),
-    timeCell(group.last_at),
-    twoLines(mergeLists(group.first_hosts, group.last_hosts), mergeLists(group.first_releases, group.last_releases)),
-    ...(canRedrive ? [redriveButton(search, group, context, "quiet")] : []),
-  ];
+      trendOf && sparkline(trendOf(group.fingerprint)),
+      countLink(group.tasks, tasks),
+      countLink(group.retrying, retrying),
+      countLink(group.dead, dead),
+      timeCell(group.first_at),
+      timeCell(group.last_at),
+      twoLines(mergeLists(group.first_hosts, group.last_hosts), mergeLists(group.first_releases, group.last_releases)),
+      ...(canRedrive ? [redriveButton("Redrive all", group.dead, dead, context, "quiet")] : []),
+    ];
+  };
 
   const columns = [
     ["Error", "truncated"],
@@ -169,10 +177,10 @@ export async function errorListView({ query }, context) {
   return {
     title: "Errors",
     refreshInterval_s: SUMMARY_REFRESH_S,
-    share: toErrors(sharedFilters),
+    share: toErrors(selection.fixedParams),
     nodes: [
       viewHeader(h("h1", {}, "Errors"), sqlLink(groups.sql)),
-      filterForm(filters, toErrors),
+      filterForm(selection, toErrors),
       h(
         "section",
         { class: "panel" },
@@ -183,14 +191,15 @@ export async function errorListView({ query }, context) {
             ]
           : emptyState("No errors", "No matching task has failed."),
       ),
-      note,
     ],
   };
 }
 
 // Find the most recent failure of a group, and then read its traceback and log.
-async function fetchLatest(failures, fingerprint) {
-  const [found] = await failures.select("namespace, task_id", [fingerprint], "ORDER BY first_at DESC LIMIT 1");
+async function fetchLatest(selection, fingerprint) {
+  const [found] = await queryFailures(
+    `SELECT namespace, task_id ${fromFailures(selection, [fingerprint])} ORDER BY first_at DESC LIMIT 1`,
+  );
   if (!found) return [];
 
   return queryRows(
@@ -200,51 +209,38 @@ async function fetchLatest(failures, fingerprint) {
   );
 }
 
-// Find the latest tasks of a group, and then look them up by ID.
-async function fetchAffected(failures, fingerprint) {
-  const order = `ORDER BY deliver_at DESC, id DESC LIMIT ${MAX_TASKS}`;
-  const found = await failures.select("namespace, task_id AS id", [fingerprint], order);
-  const names = [...new Set(found.map(({ namespace }) => namespace))];
-  if (!found.length) return found;
-
-  const tasks = await queryRows(
-    `SELECT ${TASK_COLUMNS} FROM tasks WHERE namespace IN (${placeholders(names)}) AND id IN (${placeholders(found)}) ${order}`,
-    [...names, ...found.map(({ id }) => id)],
-    SUMMARY_OPTIONS,
-  );
-  return Object.assign(tasks, { sql: found.sql });
-}
-
-// Count all attempts of the affected namespaces by host and release, and those that failed while their task had
+// Count all attempts in the affected namespaces `names` by host and release, and those that failed while their task had
 // this error.
-async function fetchWorkers(failures, fingerprint) {
-  const found = await failures.select("DISTINCT namespace", [fingerprint], "");
-  if (!found.length) return found;
-
-  const names = found.map(({ namespace }) => namespace);
-  const [clauses, failureParams] = failures.clauses([fingerprint]);
-  const { bounds, boundParams, recentFilter } = failures.search;
-  const params = [...failureParams, ...boundParams, ...names];
-
-  let onlyRecent = "";
-  if (recentFilter) {
-    const recentTasks = `SELECT namespace, id FROM all_tasks WHERE namespace IN (${placeholders(names)})${recentFilter}`;
-    onlyRecent = ` AND (namespace, task_id) IN (${recentTasks})`;
-    params.push(...names);
-  }
-
-  return queryRows(
-    `WITH affected AS (SELECT namespace, task_id, first_at, last_at ${clauses})
+const fetchWorkers = (selection, fingerprint, names) =>
+  queryFailures(
+    `WITH affected AS (SELECT namespace, task_id, first_at, last_at ${fromFailures(selection, [fingerprint])})
 SELECT ${hostOf("worker")} AS host, ${releaseOf("worker")} AS app_release, SUM(attempts) AS attempts, SUM(failed) AS failed
 FROM (SELECT worker, COUNT(*) AS attempts, SUM(kind <> 'acked' AND at >= first_at AND at <= last_at) AS failed
   FROM task_events LEFT JOIN affected USING (namespace, task_id)
-  WHERE ${bounds} AND namespace IN (${placeholders(names)})${onlyRecent}
+  WHERE ${selection.bounds} AND ${matchNamespaces("namespace", names)}
     AND worker IS NOT NULL AND kind IN ('acked', 'nacked', 'dead', 'lease_expired')
   GROUP BY worker) AS workers
 GROUP BY host, app_release ORDER BY failed DESC`,
-    params,
-    SUMMARY_OPTIONS,
   );
+
+// Render the messages of the tasks that are selected by `latest`, each of which can be redriven by itself.
+function messagesPanel(messages, latest, context) {
+  const canRedrive = context.hasRole("operate");
+  const cells = ({ message, tasks, dead }) => {
+    const ofMessage = latest.with({ message });
+    const ofDead = narrowStates(ofMessage, ["dead"]);
+    const actions = canRedrive ? [redriveButton("Redrive", dead, ofDead, context, "quiet")] : [];
+    return [
+      h("code", {}, message || "no error message"),
+      countLink(tasks, ofMessage),
+      countLink(dead, ofDead),
+      ...actions,
+    ];
+  };
+
+  const columns = [["Message", "wrapped"], ["Tasks", "num"], ["Dead", "num"], ...(canRedrive ? ["Actions"] : [])];
+  const note = describeShown(messages, "of the tasks whose last failure has this cause");
+  return panel(["Messages", sqlLink(messages.sql, "quiet")], note, table(columns, messages.map(cells)));
 }
 
 function workersPanel(title, column, rows) {
@@ -281,25 +277,24 @@ export const failureOutput = ({ traceback, log }, isOpen) =>
   );
 
 export async function errorView({ names: [fingerprint], query }, context) {
-  const { filters, search, note, sharedFilters } = await planSummary(query);
+  const selection = TaskSelection.fromQuery(query);
   const toView = (changed) => toError(fingerprint, changed);
   const crumbs = h(
     "div",
     { class: "crumbs" },
-    h("a", { href: toErrors(filters) }, "Errors"),
+    link("Errors", toErrors(selection.params)),
     " / ",
     h("span", { class: "mono" }, fingerprint),
   );
-  const failures = new Failures(search);
 
   // This query runs alone, because it fills the cache from which the others read.
-  const groups = search ? await fetchGroups(failures, [fingerprint]) : [];
+  const groups = await fetchGroups(selection, [fingerprint]);
   const [group] = groups;
   const page = (title, ...nodes) => ({
     title,
     refreshInterval_s: SUMMARY_REFRESH_S,
-    share: toView(sharedFilters),
-    nodes: [viewHeader(crumbs, sqlLink(groups.sql)), filterForm(filters, toView), ...nodes, note],
+    share: toView(selection.fixedParams),
+    nodes: [viewHeader(crumbs, sqlLink(groups.sql)), filterForm(selection, toView), ...nodes],
   });
 
   if (!group) {
@@ -314,32 +309,40 @@ export async function errorView({ names: [fingerprint], query }, context) {
     );
   }
 
-  const [trendOf, [latest], tasks] = await Promise.all([
-    fetchTrends(failures, groups, CHART_BARS),
-    fetchLatest(failures, fingerprint),
-    fetchAffected(failures, fingerprint),
+  const ofGroup = selectGroup(selection, fingerprint);
+  const [trendOf, [latest], tasks, messages, namespaces] = await Promise.all([
+    fetchTrends(selection, groups, CHART_BARS),
+    fetchLatest(selection, fingerprint),
+    ofGroup.tasks.select(TASK_COLUMNS, `ORDER BY deliver_at DESC, id DESC LIMIT ${MAX_TASKS}`, SUMMARY_OPTIONS),
+    ofGroup.latest.select(
+      `${LAST_ERROR} AS message, COUNT(*) AS tasks, SUM(state = 'dead') AS dead, COUNT(*) OVER () AS row_count`,
+      `GROUP BY message ORDER BY dead DESC, tasks DESC, message LIMIT ${MAX_MESSAGES}`,
+      SUMMARY_OPTIONS,
+    ),
+    queryFailures(`SELECT DISTINCT namespace ${fromFailures(selection, [fingerprint])} ORDER BY namespace`),
   ]);
 
-  const ofGroup = { ...filters, q: [...filters.q, exactTerm(fingerprint, "fingerprint")] };
-  const statistic = (name, value, detail) =>
-    h("div", {}, h("dt", {}, name), h("dd", {}, value), h("dd", { class: "note" }, detail));
+  const names = namespaces.map(({ namespace }) => namespace);
+  const namespaceLinks = names.slice(0, MAX_WORKERS).map((name, at) => [at > 0 && ", ", link(name, toNamespace(name))]);
+  const otherNames = names.length > MAX_WORKERS && ` and ${plural(names.length - MAX_WORKERS, "other namespace")}`;
+  const origin = [group.hasSeveralMessages ? "One of several messages, in " : "In ", namespaceLinks, otherNames];
   const time = (name, text) => statistic(name, formatRelative(parseTimestamp(text)), formatTime(parseTimestamp(text)));
-  const error = latest?.error || group.error || "No error message";
+  const error = group.error || "No error message";
 
   return page(
     error,
     h(
       "section",
       { class: "panel heading" },
-      h("div", {}, h("h1", {}, error), h("p", { class: "muted" }, `In ${mergeLists(group.names)}`)),
-      redriveButton(search, group, context, "main"),
+      h("div", {}, h("h1", {}, error), h("p", { class: "muted" }, origin)),
+      redriveButton("Redrive all", group.dead, ofGroup.dead, context, "main"),
     ),
     h(
       "dl",
       { class: "panel stats" },
-      statistic("Tasks", formatCount(group.tasks), plural(group.occurrences, "failed attempt")),
-      statistic("Retrying", formatCount(group.retrying), `${formatCount(group.done)} succeeded later`),
-      statistic("Dead", formatCount(group.dead), "no more retries"),
+      statistic("Tasks", countLink(group.tasks, ofGroup.tasks), plural(group.occurrences, "failed attempt")),
+      statistic("Retrying", countLink(group.retrying, ofGroup.retrying), `${formatCount(group.done)} succeeded later`),
+      statistic("Dead", countLink(group.dead, ofGroup.dead), "of this error"),
       time("First occurrence", group.first_at),
       time("Last occurrence", group.last_at),
     ),
@@ -372,7 +375,7 @@ export async function errorView({ names: [fingerprint], query }, context) {
       ),
       deferred("workers", {
         maxAge_ms: 60_000,
-        load: () => fetchWorkers(failures, fingerprint),
+        load: () => fetchWorkers(selection, fingerprint, names),
         loading: panel("Hosts", "", placeholder("Counting attempts...")),
         render: (rows) =>
           h(
@@ -386,9 +389,10 @@ export async function errorView({ names: [fingerprint], query }, context) {
     ),
     h(
       "div",
-      { class: "spaced" },
+      { class: "stack spaced" },
+      group.hasSeveralMessages && messages.length > 0 && messagesPanel(messages, ofGroup.latest, context),
       panel(
-        ["Affected tasks", h("a", { href: toTasks(ofGroup) }, "Search and export"), sqlLink(tasks.sql, "quiet")],
+        ["Affected tasks", link("Search and export", ofGroup.tasks.href), sqlLink(tasks.sql, "quiet")],
         group.tasks > tasks.length && `the latest ${tasks.length} of ${formatCount(group.tasks)}`,
         taskTable(tasks),
       ),

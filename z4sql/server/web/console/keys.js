@@ -1,11 +1,25 @@
 // The key-value view, which lists keys by prefix and shows the selected key.
 
-import { showDialog, actionButton, confirmAction, emptyState, h, panel, table } from "./dom.js";
+import {
+  UNCHANGED,
+  showDialog,
+  actionButton,
+  confirmAction,
+  emptyState,
+  fact,
+  h,
+  panel,
+  readText,
+  table,
+  textField,
+  viewHeader,
+} from "./dom.js";
 import { toKeys } from "./links.js";
 import { call } from "./api.js";
-import { readText, textField, formatPayload } from "./task.js";
-import { formatCount, plural, formatDuration } from "./times.js";
+import { formatPayload } from "./payloads.js";
+import { formatCount, plural, formatExactDuration } from "./times.js";
 
+const CONFLICT = "KEY_CHANGED";
 const PAGE_SIZE = 200;
 const PREVIEW_CHARS = 160;
 const MAX_VALUE_CHARS = 65_536;
@@ -28,6 +42,7 @@ const showEditDialog = (entry, run) => {
     ],
     run: async (form) => {
       if (editable === null && !readText(value)) throw new Error("Enter a new value to replace the binary value.");
+      if (entry && readText(value) === editable) return UNCHANGED;
       return run({ key: entry?.key ?? form.get("key"), valueText: readText(value) });
     },
   });
@@ -35,16 +50,24 @@ const showEditDialog = (entry, run) => {
 
 function keyPanel(entry, { hasRole, runAction }) {
   const { kind, payload } = formatPayload({ payload: entry.value });
-  const expiry = { lease: entry.lease, ttlMs: entry.ttlMs };
-  const set = (request) => call("KeyValue/SetKey", { ...expiry, ...request });
-  const previous = { key: entry.key, value: entry.value };
+  // `base` is the version that a change replaces. Setting a key restarts its time to live, which Undo could not restore.
+  let base = entry;
+  const set = (request) => call("KeyValue/SetKey", { key: base.key, lease: base.lease, ttlMs: base.ttlMs, ...request });
+  const undoable = (expectedVersion) => ({
+    undo: Number(base.ttlMs) ? undefined : () => set({ value: base.value, expectedVersion }),
+  });
 
-  const edit = () =>
-    runAction(
-      () => showEditDialog(entry, (request) => set({ ...request, expectedVersion: entry.version })),
-      "Saved",
-      ({ version }) => set({ ...previous, expectedVersion: version }),
-    );
+  const save = async (request) => {
+    try {
+      return undoable((await set({ ...request, expectedVersion: base.version })).version);
+    } catch (error) {
+      if (error.reason !== CONFLICT) throw error;
+    }
+    base = await call("KeyValue/GetKey", { key: entry.key });
+    const current = formatPayload({ payload: base.value }).payload.slice(0, PREVIEW_CHARS);
+    throw new Error(`Another user has changed this key to: ${current}. Save again to replace that value.`);
+  };
+  const edit = () => runAction(() => showEditDialog(entry, save), "Saved");
 
   const confirmAndDelete = async () => {
     const isConfirmed = await confirmAction(
@@ -53,26 +76,20 @@ function keyPanel(entry, { hasRole, runAction }) {
       "Delete",
     );
     if (!isConfirmed) return null;
-    return call("KeyValue/DeleteKey", { key: entry.key, expectedVersion: entry.version });
+    await call("KeyValue/DeleteKey", { key: entry.key, expectedVersion: entry.version });
+    return undoable(0);
   };
-  const remove = () => runAction(confirmAndDelete, "Deleted", () => set({ ...previous, expectedVersion: 0 }));
+  const remove = () => runAction(confirmAndDelete, "Deleted");
 
   let expiryText = "never";
   if (entry.lease) expiryText = `when the lease ${entry.lease} expires`;
-  else if (Number(entry.ttlMs)) expiryText = `${formatDuration(Number(entry.ttlMs))} after it was set`;
+  else if (Number(entry.ttlMs)) expiryText = `${formatExactDuration(Number(entry.ttlMs))} after it was set`;
 
   return panel(
     entry.key,
     kind,
     h("pre", { tabindex: 0 }, payload.slice(0, MAX_VALUE_CHARS), payload.length > MAX_VALUE_CHARS && " ..."),
-    h(
-      "dl",
-      { class: "facts" },
-      h("dt", {}, "Version"),
-      h("dd", {}, formatCount(entry.version)),
-      h("dt", {}, "Expires"),
-      h("dd", {}, expiryText),
-    ),
+    h("dl", { class: "facts" }, fact("Version", formatCount(entry.version)), fact("Expires", expiryText)),
     hasRole("produce") &&
       h("div", { class: "pager" }, actionButton("Edit", edit), actionButton("Delete", remove, "danger")),
   );
@@ -96,7 +113,11 @@ export async function keysView({ query }, context) {
   const add = () =>
     context.runAction(async () => {
       const created = await showEditDialog(null, async (request) => {
-        await call("KeyValue/SetKey", { ...request, expectedVersion: 0 });
+        await call("KeyValue/SetKey", { ...request, expectedVersion: 0 }).catch((error) => {
+          throw error.reason === CONFLICT
+            ? new Error(`The key ${request.key} exists already. Choose another name, or edit it.`)
+            : error;
+        });
         return request.key;
       });
       if (created !== null) location.hash = toKeys({ prefix: created.startsWith(prefix) ? prefix : "", key: created });
@@ -108,7 +129,11 @@ export async function keysView({ query }, context) {
     return h(
       "tr",
       { "data-key": item.key, "aria-selected": item.key === selected && "true" },
-      h("td", { class: "mono" }, h("a", { href: toKeys({ prefix, after, key: item.key }) }, item.key)),
+      h(
+        "td",
+        { class: "mono" },
+        h("a", { href: toKeys({ prefix, after: after || undefined, key: item.key }) }, item.key),
+      ),
       h("td", { class: "truncated mono" }, payload.slice(0, PREVIEW_CHARS).replace(/\s+/g, " ")),
       h("td", { class: "num optional" }, formatCount(item.version)),
       h("td", { class: "optional" }, item.lease || h("span", { class: "muted" }, "–")),
@@ -147,14 +172,7 @@ export async function keysView({ query }, context) {
     title: prefix ? `Keys ${prefix}` : "Keys",
     refreshInterval_s: 1,
     nodes: [
-      h(
-        "div",
-        { class: "top" },
-        h("h1", {}, "Keys"),
-        h("span", { class: "grow" }),
-        h("span", { class: "live" }),
-        context.hasRole("produce") && actionButton("New key", add),
-      ),
+      viewHeader(h("h1", {}, "Keys"), context.hasRole("produce") && actionButton("New key", add)),
       h(
         "form",
         {

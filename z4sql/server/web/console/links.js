@@ -13,7 +13,7 @@ const buildHash = (path, query = {}) => {
   const params = new URLSearchParams();
   for (const [name, valueOrList] of Object.entries(query)) {
     for (const value of [valueOrList].flat()) {
-      if (value !== undefined && value !== null && value !== "") params.append(name, value);
+      if (value !== undefined && value !== null) params.append(name, value);
     }
   }
 
@@ -25,17 +25,15 @@ const buildHash = (path, query = {}) => {
 export const toTasks = (query) => buildHash(["tasks"], query);
 export const toTask = (namespace, id) => buildHash(["tasks", namespace, id]);
 
-// Escape commas in a name, because commas separate the names in a list.
-export const encodeListItem = (name) => name.replaceAll("%", "%25").replaceAll(",", "%2C");
-export const decodeList = (text) => text.split(",").map(safeDecode);
+// Commas separate the names in a list, and the spaces around them are ignored. A name escapes both.
+export const encodeListItem = (name) => name.replace(/[%,]|^\s|\s$/g, encodeURIComponent);
+export const decodeList = (text) =>
+  text
+    .split(",")
+    .map((item) => safeDecode(item.trim()))
+    .filter(Boolean);
 
-// Link to the tasks that are due in a fixed time range.
-export const toTasksBetween = (from, to, query) => {
-  const toTimestamp = (ms) => new Date(Math.round(ms / 1000) * 1000).toISOString();
-  return toTasks({ ...query, from: toTimestamp(from), to: toTimestamp(to) });
-};
-
-export const toNames = (query) => buildHash(["names"], query);
+export const toWorkers = () => buildHash(["workers"]);
 export const toErrors = (query) => buildHash(["errors"], query);
 export const toError = (fingerprint, query) => buildHash(["errors", fingerprint], query);
 export const toCluster = () => buildHash(["cluster"]);

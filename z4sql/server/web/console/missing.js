@@ -4,6 +4,7 @@ import { inlineParams, placeholders, queryRows } from "./api.js";
 import { deferred } from "./deferred.js";
 import { h, panel, sqlLink, stateIcon, unavailablePanel, viewHeader } from "./dom.js";
 import { toTask } from "./links.js";
+import { matchNamespaces } from "./selection.js";
 import { localizeTimestamps, plural } from "./times.js";
 
 const TITLE = "What happened to this task";
@@ -35,18 +36,17 @@ export const missingTaskView = (crumbs, namespace, id, [conclusion, ...details])
 // the ID, and then those from which tasks were removed most recently. This includes deleted namespaces.
 async function fetchExplanations(id, selected) {
   const options = { timeout_ms: 10_000 };
-  const fetchCandidates = () =>
-    queryRows(
-      `SELECT name FROM (
+  const candidates = await queryRows(
+    `SELECT name FROM (
   SELECT namespace AS name, at, task_id <=> ? OR detail LIKE ? AS is_listed FROM changes
   WHERE kind IN ('deleted', 'purged', 'removed_by_retention', 'namespace_deleted')
   UNION ALL SELECT name, NULL, 0 FROM namespaces
-) AS candidates GROUP BY name ORDER BY MAX(is_listed) DESC, MAX(at) DESC LIMIT ${MAX_NAMESPACES}`,
-      [id, `%${id}%`],
-      options,
-    );
+) AS candidates WHERE ${matchNamespaces("name", selected.length ? selected : ["*"])} GROUP BY name ORDER BY MAX(is_listed) DESC, MAX(at) DESC LIMIT ${MAX_NAMESPACES}`,
+    [id, `%${id}%`],
+    options,
+  );
 
-  const names = selected?.slice(0, MAX_NAMESPACES) ?? (await fetchCandidates()).map(({ name }) => name);
+  const names = candidates.map(({ name }) => name);
   const rows = names.length ? await queryRows(explanationsQuery(names), [...names, id], options) : [];
 
   const byNamespace = Map.groupBy(rows, ({ namespace }) => namespace);
@@ -56,7 +56,7 @@ async function fetchExplanations(id, selected) {
   return { sql: rows.sql, groups: [...groups].map(([lines, members]) => ({ lines: JSON.parse(lines), members })) };
 }
 
-// Render the explanations of a task ID in the namespaces `selected`, or in all if that is undefined.
+// Render the explanations of a task ID in the namespaces `selected`, or in all if that is empty.
 export function missingTaskPanel(text, selected) {
   const id = text.trim().toUpperCase();
   const item = ({ lines, members }) =>

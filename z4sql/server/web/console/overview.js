@@ -1,10 +1,25 @@
 // The overview, which shows alerts, key statistics, charts of the hours around now, namespaces and errors.
 
 import { taskHistogram, legend, barsFromSlots, latencyChart, sparkline } from "./charts.js";
-import { actionButton, countCell, emptyState, h, stateIcon, panel, table, alertBadge } from "./dom.js";
-import { toCluster, toError, toErrors, toNamespace, toNamespaces, toTasks, toTasksBetween } from "./links.js";
 import { fetchOverview } from "./api.js";
-import { pauseNamespace } from "./namespaces.js";
+import { countLink, openRange } from "./counts.js";
+import {
+  actionButton,
+  alertBadge,
+  countCell,
+  emptyState,
+  h,
+  link,
+  muted,
+  panel,
+  pausedTag,
+  stateIcon,
+  statistic,
+  table,
+} from "./dom.js";
+import { toCluster, toError, toErrors, toNamespace, toNamespaces, toWorkers } from "./links.js";
+import { TaskSelection } from "./selection.js";
+import { setPaused } from "./settings.js";
 import {
   HOUR_MS,
   formatRelative,
@@ -19,23 +34,25 @@ import {
 const OVERDUE_MS = 60_000;
 const MAX_ALERTS = 5;
 const MAX_ERRORS = 8;
+const MAX_PAUSED = 8;
 const MIN_PAST_STEPS = 6;
 const SPARK_BARS = 24;
 const ALERT_ICONS = { peer: "late" };
 
-// Link to the tasks of an alert or an error. If they share a cause, link to the view of that error.
-const toAffected = ({ fingerprint, ...filters }) => (fingerprint ? toError(fingerprint, filters) : toTasks(filters));
+// Return a program that creates a task, in an application that this user may use.
+function exampleProgram({ namespaces: [first] }) {
+  const name = first === "*" ? "shop" : first.split(".")[0].replace("*", "shop");
+  return `from datetime import timedelta
+from z4sql.app import App
 
-// Return a command that creates a task as this user.
-function exampleCommand(session) {
-  const authorization = session.user ? '-H "authorization: Bearer $Z4_TOKEN" ' : "";
-  const url = new URL("z4.Collection/CreateTask", document.baseURI.split("#")[0]);
-  const lines = [
-    `curl -H 'content-type: application/json' ${authorization}\\`,
-    `  -d '{"namespace": "${exampleNamespace(session)}", "tts_seconds": 60}' \\`,
-    `  ${url}`,
-  ];
-  return lines.join("\n");
+app = App(${JSON.stringify(name)}, "${location.host}")
+
+@app.task
+def remind(email: str) -> None:
+    print(f"Reminding {email}")
+
+if __name__ == "__main__":
+    remind.using(delay=timedelta(minutes=1)).enqueue("ada@example.com")`;
 }
 
 const emptyOverview = ({ session, hasRole }) => ({
@@ -53,19 +70,16 @@ const emptyOverview = ({ session, hasRole }) => ({
           "p",
           {},
           hasRole("produce")
-            ? "Create the first task. Its namespace is created automatically:"
+            ? "Save this program as tasks.py, and run it to create the first task. z4-worker tasks:app then runs the task."
             : "Tasks appear here once a user with the produce role creates one.",
         ),
         !session.namespaces.includes("*") &&
           h("p", {}, `You have access to these namespaces: ${session.namespaces.join(", ")}.`),
-        hasRole("produce") && h("pre", { tabindex: 0 }, exampleCommand(session)),
+        hasRole("produce") && h("pre", { tabindex: 0 }, exampleProgram(session)),
       ),
     ),
   ],
 });
-
-// Return an example namespace that this user is permitted to use.
-const exampleNamespace = ({ namespaces: [first] }) => (first === "*" ? "reminders" : first.replace("*", "reminders"));
 
 // Return true if the peer is still computing the statistics, and has not failed to.
 const isCounting = (data) => !data.is_complete && !data.chart_error;
@@ -80,14 +94,16 @@ function headline(data) {
 
 function alertsPanel(data, { hasRole, runAction }) {
   const { alerts } = data;
-  const paused = new Set(data.namespaces.filter((item) => item.paused).map(({ name }) => name));
-
   const pauseControl = (name) => {
-    if (paused.has(name)) return h("span", { class: "tag paused" }, "paused");
-    return hasRole("operate") && actionButton("Pause", () => pauseNamespace(name, runAction), "quiet");
+    if (data.paused.includes(name)) return pausedTag();
+    return hasRole("operate") && actionButton("Pause", () => setPaused(name, true, runAction), "quiet");
   };
+  const pausedLinks = data.paused
+    .slice(0, MAX_PAUSED)
+    .map((name, at) => [at > 0 && ", ", link(name, toNamespace(name))]);
+  const otherPaused = data.paused.length > MAX_PAUSED && ` and ${formatCount(data.paused.length - MAX_PAUSED)} more`;
 
-  const alertItem = ({ kind, about, text, error, namespaces, search }) =>
+  const alertItem = ({ kind, about, text, error, namespaces, search, link_text }) =>
     h(
       "li",
       { "data-key": `${kind} ${about}` },
@@ -102,7 +118,7 @@ function alertsPanel(data, { hasRole, runAction }) {
       h(
         "span",
         { class: "actions" },
-        search && h("a", { href: toAffected(search) }, "View tasks"),
+        search && link(link_text, new TaskSelection(search).href),
         kind === "peer" && h("a", { href: toCluster() }, "View peers"),
         kind === "failing" && namespaces.length === 1 && pauseControl(about),
       ),
@@ -121,6 +137,8 @@ function alertsPanel(data, { hasRole, runAction }) {
     data.chart_error &&
       h("p", { class: "muted" }, `Charts, errors and lateness are missing or stale: ${data.chart_error}.`),
     data.notes?.length > 0 && h("p", { class: "muted" }, data.notes.join(" ")),
+    data.paused.length > 0 &&
+      h("p", { class: "muted below" }, "Paused, and not counted as overdue: ", pausedLinks, otherPaused),
     alerts.length > 0 &&
       h(
         "ul",
@@ -141,25 +159,14 @@ function alertsPanel(data, { hasRole, runAction }) {
   );
 }
 
-// `search` links to the tasks that the statistic counts. Tasks that were run early can have a future due time.
-const statistic = (name, value, note, search, alarm) =>
-  h(
-    "div",
-    { "data-key": name, class: alarm && "alarm" },
-    h("dt", {}, name),
-    h("dd", {}, search ? h("a", { href: toTasks(search) }, value) : value),
-    h("dd", { class: "note" }, note),
-  );
-
 function doneStatistic(data, missingNote) {
   const count = data.done_last_hour;
   const title = "Done (due in the last hour)";
-  const search = { state: "done", from: "-1h", to: "+0s" };
-  if (!count && !data.is_complete) return statistic(title, "–", missingNote, search);
+  if (!count && !data.is_complete) return statistic(title, "–", missingNote);
 
   const rate =
     count >= 3600 ? `${formatCount(Math.round(count / 3600))} per second` : `${(count / 60).toFixed(1)} per minute`;
-  return statistic(title, formatCount(count), rate, search);
+  return statistic(title, countLink(count, new TaskSelection(data.done_search)), rate);
 }
 
 // Show the slot of the last hour that has the highest p99.
@@ -179,24 +186,21 @@ function statisticsPanel(data, points, at) {
     { class: "panel stats" },
     statistic(
       "Overdue",
-      `${formatCount(data.overdue)}${data.overdue_is_exact ? "" : "+"}`,
+      [countLink(data.overdue, new TaskSelection({ state: "overdue", unpaused: "1" })), !data.overdue_is_exact && "+"],
       data.overdue ? `oldest by ${formatDuration(oldest_ms)}, in ${data.oldest_due.namespace}` : "no backlog",
-      { state: "overdue", from: "-7d" },
       data.overdue > 0 && oldest_ms > OVERDUE_MS,
     ),
     statistic(
       "Running (leased)",
-      formatCount(data.running),
-      data.consumers === null ? "consumer count unknown" : plural(data.consumers, "consumer"),
-      { state: "leased", from: "-7d", to: "+7d" },
+      countLink(data.running, new TaskSelection({ state: "leased" })),
+      data.workers === null ? "worker count unknown" : link(plural(data.workers, "worker"), toWorkers()),
     ),
     doneStatistic(data, missingNote),
     latenessStatistic(data, points, at, missingNote),
     statistic(
       "Dead",
-      formatCount(data.dead),
+      countLink(data.dead, new TaskSelection({ state: "dead" })),
       data.most_dead?.tasks ? `${formatCount(data.most_dead.tasks)} in ${data.most_dead.namespace}` : "none",
-      { state: "dead", from: "-7d", to: "+7d" },
     ),
   );
 }
@@ -204,28 +208,16 @@ function statisticsPanel(data, points, at) {
 function histogramPanel(data, from, to) {
   const { step_s } = data;
   let note = `tasks per ${formatDuration(step_s * 1000)}`;
-  if (data.namespaces_total > data.charted_namespaces) note += `, ${plural(data.charted_namespaces, "namespace")}`;
+  const isPartial = data.namespaces_total > data.charted_namespaces;
+  if (isPartial) note += `, ${plural(data.charted_namespaces, "namespace")}`;
 
-  return h(
-    "section",
-    { class: "panel" },
-    h(
-      "header",
-      {},
-      h("h2", {}, "Delivered and due"),
-      h("span", { class: "muted" }, note),
-      h("span", { class: "grow" }),
-      legend(),
-    ),
-    data.is_complete || Object.keys(data.bars).length
-      ? taskHistogram(barsFromSlots(data.bars, from, to, step_s), {
-          onSelect: (a, b) => {
-            location.hash = toTasksBetween(a, b);
-          },
-          widthRatio: document.documentElement.clientWidth > 1100 ? 0.66 : 1,
-        })
-      : missingStatistics(data),
-  );
+  const options = {
+    onSelect: openRange(new TaskSelection(isPartial ? data.chart_search : {})),
+    widthRatio: document.documentElement.clientWidth > 1100 ? 0.66 : 1,
+  };
+  const hasBars = data.is_complete || Object.keys(data.bars).length > 0;
+  const chart = hasBars ? taskHistogram(barsFromSlots(data.bars, from, to, step_s), options) : missingStatistics(data);
+  return panel(["Delivered and due", legend()], note, chart);
 }
 
 function latenessChart(data, points, from, to) {
@@ -253,57 +245,50 @@ function namespacesPanel(data, at, from, to) {
     ["Leased", "num optional"],
     ["Dead", "num"],
     ["Overdue by", "num optional"],
-    ["Consumers", "num optional"],
+    ["Workers", "num optional"],
   ];
 
   const cells = (item) => {
     const late = item.due_since && at - parseTimestamp(item.due_since);
+    const inState = (state) => countLink(item[state], TaskSelection.inNamespace(item.name, { state }));
     return [
       h(
         "span",
         { class: "name-cell" },
         h("a", { href: toNamespace(item.name) }, item.name),
-        item.paused ? h("span", { class: "tag paused" }, "paused") : item.alert_kind && alertBadge(item.alert_kind),
+        item.paused ? pausedTag() : item.alert_kind && alertBadge(item.alert_kind),
       ),
       Object.keys(item.bars).length ? sparkline(barsFromSlots(item.bars, from, to, step_s, sparkSteps)) : "",
-      countCell(item.scheduled),
-      countCell(item.leased),
-      countCell(item.dead),
+      ...["scheduled", "leased", "dead"].map(inState),
       late ? h("span", { class: late > OVERDUE_MS && "bad" }, formatDuration(late)) : "–",
-      item.consumers === null ? h("span", { class: "muted" }, "unknown") : countCell(item.consumers),
+      item.workers === null ? muted("unknown") : countCell(item.workers),
     ];
   };
 
-  return h(
-    "section",
-    { class: "panel" },
-    h(
-      "header",
-      {},
-      h("h2", {}, "Namespaces"),
-      h("span", { class: "muted" }, "sorted by alerts, then by size"),
-      h("span", { class: "grow" }),
-      h("a", { href: toNamespaces() }, `All ${formatCount(data.namespaces_total)}`),
-    ),
-    table(columns, data.namespaces.map(cells)),
-  );
+  const heading = ["Namespaces", link(`All ${formatCount(data.namespaces_total)}`, toNamespaces())];
+  return panel(heading, "sorted by alerts, then by size", table(columns, data.namespaces.map(cells)));
 }
 
 function errorList(data, at) {
   if (!data.errors.length) {
     return data.is_complete
-      ? emptyState("No errors", "No task due in this period has failed.")
+      ? emptyState("No errors", "No task is failing or has died recently.")
       : missingStatistics(data);
   }
 
-  const item = ({ example, namespaces, tasks, since, last, search }) => {
+  const item = ({ example, has_several_messages, namespaces, tasks, since, last, search }) => {
     const others = namespaces.length > 1 ? ` and ${namespaces.length - 1} more` : "";
     return h(
       "li",
-      { "data-key": search.fingerprint ?? example },
-      h("a", { href: toAffected(search), title: example }, example),
-      h("b", {}, formatCount(tasks)),
-      h("span", {}, `${namespaces[0]}${others}, since ${formatTime(parseTimestamp(since))}`),
+      { "data-key": search.cause },
+      h("a", { href: toError(search.cause, { ns: search.ns }), title: example }, example),
+      h("b", {}, countLink(tasks, new TaskSelection(search))),
+      h(
+        "span",
+        {},
+        has_several_messages && "several messages, ",
+        `${namespaces[0]}${others}, since ${formatTime(parseTimestamp(since))}`,
+      ),
       h("span", {}, formatRelative(parseTimestamp(last), at)),
     );
   };
@@ -311,7 +296,7 @@ function errorList(data, at) {
 }
 
 function errorsPanel(data, at) {
-  let note = "tasks due or attempted within 6 hours of now";
+  let note = "failing, or died in the last 6 hours";
   if (data.errors.length > MAX_ERRORS) note = `the ${MAX_ERRORS} most frequent, ${note}`;
   return panel(["Errors", h("a", { href: toErrors() }, "All")], note, errorList(data, at));
 }

@@ -2,8 +2,7 @@
 
 import { h } from "./dom.js";
 import { parseRoute } from "./links.js";
-import { queryRows } from "./api.js";
-import { stateFilter, planSearch } from "./search.js";
+import { TaskSelection } from "./selection.js";
 import { formatCount } from "./times.js";
 
 const STORAGE_KEY = "z4-pins";
@@ -27,7 +26,7 @@ export const isPinned = (href) => loadPins().some((pin) => pin.href === href);
 export const pin = (href, name) => savePins([...loadPins().filter((item) => item.href !== href), { href, name }]);
 export const unpin = (href) => savePins(loadPins().filter((item) => item.href !== href));
 
-// Update a pin's task count at most once a minute, and only if a single query suffices.
+// Update a pin's task count at most once a minute.
 async function updateCount(href, onChange) {
   const { view, names, query } = parseRoute(href);
   const last = counts.get(href);
@@ -36,14 +35,7 @@ async function updateCount(href, onChange) {
 
   counts.set(href, { ...last, at: Date.now() });
   try {
-    const { parts } = await planSearch(query);
-    if (parts.length !== 1) return;
-
-    const [{ n }] = await queryRows(
-      `SELECT COUNT(*) AS n FROM tasks WHERE ${parts[0].where}${stateFilter(query.get("state"))}`,
-      parts[0].params,
-      { cancelWithView: false },
-    );
+    const [{ n }] = await TaskSelection.fromQuery(query).select("COUNT(*) AS n", "", { cancelWithView: false });
     counts.set(href, { at: Date.now(), text: formatCount(n) });
     onChange();
   } catch {

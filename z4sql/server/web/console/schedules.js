@@ -1,9 +1,29 @@
 // The Schedules view, and the panel that lists the schedules of one namespace.
 
-import { actionButton, emptyState, h, panel, sqlLink, stateIcon, table, viewHeader } from "./dom.js";
+import {
+  actionButton,
+  emptyState,
+  h,
+  link,
+  muted,
+  panel,
+  pausedTag,
+  sqlLink,
+  stateIcon,
+  table,
+  viewHeader,
+} from "./dom.js";
 import { toNamespace, toSchedules, toTask } from "./links.js";
 import { call } from "./api.js";
-import { formatCount, formatDateTime, formatDuration, formatRelative, parseTimestamp, plural } from "./times.js";
+import {
+  formatCount,
+  formatDateTime,
+  formatExactDuration,
+  formatRelative,
+  parseTimestamp,
+  plural,
+  zoneName,
+} from "./times.js";
 
 const SHOWN_TIMES = 3;
 const SKIP_CAUSES = {
@@ -12,10 +32,10 @@ const SKIP_CAUSES = {
   missed: "outage",
   superseded: "retry superseded",
 };
-const lines = (items) => items.map((item) => h("div", {}, item));
+const lines = (items) => items.filter(Boolean).map((item) => h("div", {}, item));
 
 function nextRuns({ paused, error, nextTimes }) {
-  if (paused) return h("span", { class: "tag paused" }, "paused");
+  if (paused) return pausedTag();
 
   const times = nextTimes.slice(0, SHOWN_TIMES).map((at) => formatDateTime(parseTimestamp(at)));
   return [
@@ -44,12 +64,13 @@ const skippedCount = ({ skipped }) => {
 
 function actions({ namespace, name, paused }, runAction) {
   const change = (kind) => () => call("Schedules/ChangeSchedule", { namespace, name, [kind]: {} });
-  return [
+  const describeCreated = ({ taskId }) => ["Task created. ", link("View it", toTask(namespace, taskId))];
+  return lines([
     paused
       ? actionButton("Resume", () => runAction(change("resume"), "Schedule resumed", change("pause")), "quiet")
       : actionButton("Pause", () => runAction(change("pause"), "Schedule paused", change("resume")), "quiet"),
-    actionButton("Run now", () => runAction(change("runNow"), "Task created"), "quiet"),
-  ];
+    actionButton("Run now", () => runAction(change("runNow"), describeCreated), "quiet"),
+  ]);
 }
 
 // Render a page of schedules with their action buttons.
@@ -60,19 +81,21 @@ export function schedulesPanel({ schedules, nextPageToken }, { hasRole, runActio
     `${plural(schedules.length, "schedule")}${nextPageToken ? " shown" : ""}`,
     table(
       [
-        ...(withNamespace ? ["Namespace"] : []),
-        "Name",
-        ["Schedule", "optional"],
-        "Next runs",
-        "Recent outcomes",
+        ["Schedule", "wrapped"],
+        `Next runs, ${zoneName()}`,
+        ["Recent outcomes", "optional"],
         ["Tasks", "num optional"],
         ["Skipped", "num optional"],
         ...(canChange ? ["Actions"] : []),
       ],
       schedules.map((item) => [
-        ...(withNamespace ? [h("a", { href: toNamespace(item.namespace) }, item.namespace)] : []),
-        item.name,
-        item.cron ? `${item.cron} ${item.timeZone || "UTC"}` : `every ${formatDuration(Number(item.everyMs))}`,
+        lines([
+          withNamespace && link(item.namespace, toNamespace(item.namespace)),
+          item.name,
+          muted(
+            item.cron ? `${item.cron} ${item.timeZone || "UTC"}` : `every ${formatExactDuration(Number(item.everyMs))}`,
+          ),
+        ]),
         nextRuns(item),
         lines(item.recent.slice(0, SHOWN_TIMES).map((outcome) => outcomeLine(item.namespace, outcome))),
         formatCount(item.tasks),

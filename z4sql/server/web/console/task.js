@@ -5,10 +5,16 @@ import { changesPanel } from "./changes.js";
 import { timeline } from "./charts.js";
 import {
   MAX_REASON_CHARS,
+  UNCHANGED,
   showDialog,
   actionButton,
+  button,
   confirmChange,
+  fact,
   h,
+  link,
+  readText,
+  textField,
   stateIcon,
   panel,
   placeholder,
@@ -18,22 +24,16 @@ import {
 } from "./dom.js";
 import { failureOutput } from "./errors.js";
 import { encodeListItem, toError, toNamespace, toTask, toTasks } from "./links.js";
-import {
-  TASK_COLUMNS,
-  encodeBase64,
-  decodeBytes,
-  call,
-  fetchExplanation,
-  inlineParams,
-  queryRows,
-  decodeText,
-} from "./api.js";
+import { TASK_COLUMNS, encodeBase64, decodeBytes, call, fetchExplanation, inlineParams, queryRows } from "./api.js";
 import { missingTaskView } from "./missing.js";
 import { displayed } from "./patch.js";
 import { relatedPanel } from "./related.js";
-import { LATEST, exactTerm, isId } from "./search.js";
+import { formatPayload, hexDump, isJson } from "./payloads.js";
+import { TaskSelection } from "./selection.js";
+import { isId, metadataTerm, quote } from "./terms.js";
 import {
-  DAY_MS,
+  describeInvalidTime,
+  formatZoned,
   formatRelative,
   formatUtcAndLocal,
   parseTimeInput,
@@ -49,6 +49,7 @@ import {
   zoneName,
 } from "./times.js";
 
+const LATEST = Date.UTC(9999, 11, 31);
 const TASK_QUERY = `SELECT task_name, arguments, ${TASK_COLUMNS}\nFROM tasks WHERE namespace = ? AND id = ?`;
 // The changes that can affect a task but are not among its events. An outage belongs to no namespace.
 // With separate conditions, the server reads only these kinds, and no other namespace.
@@ -64,13 +65,13 @@ function otherChangesPanel(namespace, { id, createdAt, finishedAt }) {
   return changesPanel("Other changes during this task's life", OTHER_CHANGES, params);
 }
 
-// A task ID within a text. The group makes `split` keep it: "after ID of" becomes ["after ", ID, " of"].
-const ID_PATTERN = /\b([0-9A-HJKMNP-TV-Z]{26})\b/;
+// A task ID, a fingerprint or a command. The group makes `split` keep it: "after ID of" becomes ["after ", ID, " of"].
+const MARKED_PART = /(\b[0-9A-HJKMNP-TV-Z]{26}\b|\b[0-9a-f]{16}\b|`z4t [^`]*`)/;
+// The command in a remedy that the button Redrive replaces.
+const REDRIVE_COMMAND = /run `z4t \w+ redrive .*`/;
 // The namespace that follows a task ID in an explanation: " of 'shop.mail'" or " of shop.mail, which".
 const NAMESPACE_AFTER_ID = /^ of (?:'([^']+)'|(.+?), which)/;
 const MAX_PAYLOAD_CHARS = 65_536;
-const MAX_HEX_BYTES = 1024;
-const LINE_BYTES = 16;
 const LATE_MS = 1000;
 
 // The icon of each kind of event, and a function that describes the event.
@@ -226,10 +227,7 @@ function renderHistory(task) {
 }
 
 // Render the distinct failures of a task, starting with the first. Each links to the other tasks with the same cause.
-function failuresPanel({ namespace, deliverAt, failures }) {
-  const due = parseTimestamp(deliverAt);
-  const [from, to] = [due - DAY_MS, due + DAY_MS].map((ms) => new Date(ms).toISOString());
-
+function failuresPanel({ namespace, failures }) {
   const item = (failure) => {
     const { fingerprint, error, worker, lastWorker, occurrences, firstAttempt, firstAt, lastAt } = failure;
     const where = (at, name) => `at ${formatTime(parseTimestamp(at))}${name ? ` on ${name}` : ""}`;
@@ -243,7 +241,7 @@ function failuresPanel({ namespace, deliverAt, failures }) {
         `Attempt ${firstAttempt} ${where(firstAt, worker)}`,
         occurrences > 1 && `; ${formatCount(occurrences)} times, last ${where(lastAt, lastWorker || worker)}`,
         ". ",
-        h("a", { href: toError(fingerprint, { ns: encodeListItem(namespace), from, to }) }, "Tasks with this error"),
+        h("a", { href: toError(fingerprint, { ns: encodeListItem(namespace) }) }, "Tasks with this error"),
       ),
       failureOutput(failure, false),
     );
@@ -278,40 +276,6 @@ function stepsPanel({ steps, state, lastError, lastAttemptAt, lastRetry }) {
   return panel("Steps", summary, steps.map(item));
 }
 
-function hexDump(bytes) {
-  const lines = [];
-  for (let start = 0; start < bytes.length; start += LINE_BYTES) {
-    const lineBytes = bytes.slice(start, start + LINE_BYTES);
-    const pairs = Array.from(lineBytes, (byte) => byte.toString(16).padStart(2, "0"));
-    lines.push(pairs.join(" "));
-  }
-  return lines.join("\n");
-}
-
-// Format a payload for display. `editable` is the original text, or null if the payload is binary.
-export function formatPayload({ payload: encoded = "" }) {
-  const bytes = decodeBytes(encoded);
-  const text = decodeText(encoded);
-  const size = plural(bytes.length, "byte");
-  if (!bytes.length) return { kind: "empty", payload: "", editable: "" };
-
-  if (text === null) {
-    return {
-      kind: bytes.length > MAX_HEX_BYTES ? `first ${formatCount(MAX_HEX_BYTES)} of ${size}` : `${size}, in hexadecimal`,
-      payload: hexDump(bytes.slice(0, MAX_HEX_BYTES)),
-      editable: null,
-    };
-  }
-
-  try {
-    // JSON.parse would round numbers this long.
-    if (/\d{16}/.test(text)) throw new SyntaxError();
-    return { kind: `JSON, ${size}`, payload: JSON.stringify(JSON.parse(text), null, 2), editable: text };
-  } catch {
-    return { kind: `text, ${size}`, payload: text, editable: text };
-  }
-}
-
 const ICON_BY_STATE = { leased: "leased", done: "done", dead: "dead", expired: "expired", canceled: "canceled" };
 
 function chooseIcon(task, due, now) {
@@ -319,23 +283,6 @@ function chooseIcon(task, due, now) {
   if (due < now - LATE_MS) return "late";
   return task.attempts ? "failing" : "scheduled";
 }
-
-// The string with which each text field was created.
-const originalTexts = new WeakMap();
-
-// Return a text field's value. Browsers normalize line breaks, so an unedited field returns its original string.
-export const readText = (field) => {
-  const text = originalTexts.get(field);
-  return field.value === text.replace(/\r\n?/g, "\n") ? text : field.value;
-};
-
-export const textField = (text, name, attributes) => {
-  const lines = attributes.rows || /[\r\n]/.test(text);
-  const element = h(lines ? "textarea" : "input", { name, ...attributes });
-  element.value = text;
-  originalTexts.set(element, text);
-  return element;
-};
 
 // Show the dialog for editing metadata and a text payload. `save` receives the update and the task that it is based on.
 // On an etag conflict, `reload` fetches the task. If its metadata and payload are unchanged, the save is retried.
@@ -407,9 +354,16 @@ function showEditDialog(task, save, reload) {
 
   const run = async (form) => {
     const basePayload = formatPayload(base).editable;
-    /** @type {{metadata: object, payload?: string}} */
-    const update = { metadata: { pairs: readMetadata() } };
-    if (payloadField && readText(payloadField) !== basePayload) update.payload = encodeBase64(readText(payloadField));
+    const payload = payloadField ? readText(payloadField) : basePayload;
+    const metadata = readMetadata();
+    const serialize = (object) => JSON.stringify(Object.entries(object).sort());
+
+    const update = {};
+    if (serialize(metadata) !== serialize(base.metadata ?? {})) update.metadata = { pairs: metadata };
+    if (payload !== basePayload) update.payload = encodeBase64(payload);
+    if (!Object.keys(update).length) return UNCHANGED;
+    if (isJson(basePayload) && !isJson(payload))
+      throw new Error("The payload is no longer valid JSON, so a worker could not read it.");
 
     try {
       return await save(update, base, form.get("reason"));
@@ -431,19 +385,14 @@ function showEditDialog(task, save, reload) {
     body: [
       h("h2", {}, "Metadata"),
       pairs,
-      h(
-        "button",
-        {
-          type: "button",
-          class: "button quiet",
-          onclick: () => {
-            pairs
-              .appendChild(pair(["", ""]))
-              .querySelector("input")
-              ?.focus();
-          },
-        },
+      button(
         "Add a key",
+        () =>
+          pairs
+            .appendChild(pair(["", ""]))
+            .querySelector("input")
+            ?.focus(),
+        "quiet",
       ),
       h("h2", {}, "Payload"),
       content,
@@ -478,28 +427,32 @@ function createRescheduleForm(task, due, now, sendChange, runAction) {
     const at = parseTimeInput(input);
 
     const reschedule = async () => {
-      if (at === null) throw new Error(`Invalid time ${input} (examples: +2h, ${formatDateTime(now).slice(0, 16)})`);
-      if (at < Date.now()) {
-        throw new Error(`${formatDateTime(at)} is in the past. Use Run now to deliver the task immediately.`);
+      if (input === form.elements.at.defaultValue) {
+        form.reset();
+        return UNCHANGED;
       }
+      if (at === null) throw new Error(describeInvalidTime(input));
+      if (at < Date.now())
+        throw new Error(`${formatZoned(at)} is in the past. Use Run now to deliver the task immediately.`);
 
       form.hidden = true;
       try {
         // The form can be submitted again before the next refresh, which would repeat the request ID.
-        const response = await sendChange({ reschedule: new Date(at).toISOString(), reason, requestId: "" });
+        const { task: after } = await sendChange({ reschedule: new Date(at).toISOString(), reason, requestId: "" });
         if (form.hidden) form.reset();
-        return response;
+
+        // A reschedule sets both the due time and that of the next attempt, so it cannot restore two different ones.
+        const canUndo = !task.attempts && parseTimestamp(task.deliverAt) === due;
+        return { undo: canUndo ? () => sendChange({ reschedule: task.deliverAt }, after.etag) : undefined };
       } catch (error) {
         form.hidden = false;
         throw error;
       }
     };
-    // For a task that has failed, undo must restore its next attempt time, not its original due time.
-    const undo = ({ task: after }) =>
-      sendChange({ reschedule: task.attempts ? task.nextAttemptAt : task.deliverAt }, after.etag);
-    runAction(reschedule, `Due at ${formatDateTime(at ?? now)}`, undo);
+    runAction(reschedule, `Due at ${formatZoned(at ?? now)}`);
   };
 
+  const initial_ms = Math.floor(Math.max(due, now) / 1000) * 1000;
   return h(
     "form",
     {
@@ -513,8 +466,8 @@ function createRescheduleForm(task, due, now, sendChange, runAction) {
     h(
       "label",
       { class: "field" },
-      "Due at",
-      h("input", { name: "at", required: true, value: toInputBound(new Date(Math.max(due, now)).toISOString()) }),
+      `Due at (${zoneName()})`,
+      h("input", { name: "at", required: true, value: toInputBound(new Date(initial_ms).toISOString()) }),
     ),
     h(
       "label",
@@ -548,7 +501,7 @@ function createActions(namespace, id, task, due, now, runAction) {
     if (due <= now || task.attempts) return applyChange({ runNow: {} }, "Due now");
     return confirmAndApply(
       "Deliver now?",
-      `This task is due ${formatRelative(due)}, at ${formatDateTime(due)}.`,
+      `This task is due ${formatRelative(due)}, at ${formatZoned(due)}.`,
       "Deliver now",
       { runNow: {} },
       "Due now",
@@ -558,7 +511,7 @@ function createActions(namespace, id, task, due, now, runAction) {
   const cancel = () =>
     confirmAndApply(
       "Cancel this task?",
-      "The task will not be delivered. You can redrive it later to undo this.",
+      `${task.state === "leased" ? "A running attempt may finish. " : ""}The task will not be delivered${task.attempts ? " again" : ""}. You can redrive it later to undo this.`,
       "Cancel the task",
       { cancel: {} },
       "Canceled",
@@ -606,19 +559,27 @@ function createActions(namespace, id, task, due, now, runAction) {
   };
   const edit = () => runAction(showEditor, "Saved", undoEdit);
 
-  const sendAgain = () =>
-    runAction(async () => {
-      const response = await call("Collection/CreateTask", {
-        namespace,
-        metadata: task.metadata ?? {},
-        payload: task.payload ?? "",
-        priority: task.priority,
-        group: task.group,
-        limitKey: task.limitKey,
-        requestId,
-      });
-      location.hash = toTask(namespace, response.task.id);
-    }, "Created a copy of the task");
+  const createCopy = async () => {
+    const { metadata = {}, payload = "", priority, group, limitKey } = task;
+    const response = await call("Collection/CreateTask", {
+      namespace,
+      metadata,
+      payload,
+      priority,
+      group,
+      limitKey,
+      requestId,
+    });
+    location.hash = toTask(namespace, response.task.id);
+  };
+  const confirmCopy = () =>
+    showDialog({
+      title: "Send this task again?",
+      body: h("p", {}, "A copy of this task runs immediately, and repeats its effects."),
+      submitLabel: "Send a copy",
+      run: createCopy,
+    });
+  const sendAgain = () => runAction(confirmCopy, "Created a copy of the task");
 
   const rescheduleForm = task.state === "scheduled" && createRescheduleForm(task, due, now, sendChange, runAction);
   const toggleRescheduleForm = () => {
@@ -640,14 +601,16 @@ function createActions(namespace, id, task, due, now, runAction) {
   return { buttons, rescheduleForm };
 }
 
-// Render each line of an explanation as a list of strings and elements. The IDs of other tasks become links, and the
-// task's last `error` is displayed verbatim.
-function renderExplanation(namespace, id, lines, error) {
+// Render each line of an explanation as a list of strings and elements. The IDs of other tasks and the fingerprint
+// become links, and commands become code. The task's last `error` is displayed verbatim.
+function renderExplanation({ namespace, id, errorFingerprint }, lines, error) {
   const linkIds = (text) =>
-    text.split(ID_PATTERN).map((part, index, parts) => {
+    text.split(MARKED_PART).map((part, index, parts) => {
+      if (part === errorFingerprint && part) return link(part, toError(part, { ns: encodeListItem(namespace) }));
+      if (part.startsWith("`z4t ")) return h("code", {}, part.slice(1, -1));
       if (!isId(part) || part === id) return part;
       const [, quoted, plain] = NAMESPACE_AFTER_ID.exec(parts[index + 1]) ?? [];
-      return h("a", { href: toTask(quoted ?? plain ?? namespace, part) }, part);
+      return link(part, toTask(quoted ?? plain ?? namespace, part));
     });
 
   const errorLine = error ? lines.find((line) => line.endsWith(error)) : undefined;
@@ -659,10 +622,8 @@ function renderExplanation(namespace, id, lines, error) {
   });
 }
 
-function findMatchingLink(namespace, q) {
-  const href = toTasks({ ns: encodeListItem(namespace), from: "-7d", to: "+7d", q });
-  return h("a", { class: "more", href }, "find matching");
-}
+const findMatchingLink = (namespace, q) =>
+  link("find matching", TaskSelection.inNamespace(namespace, { q }).href, "more");
 
 function metadataPanel(namespace, task) {
   const pairs = Object.entries(task.metadata ?? {}).sort();
@@ -670,7 +631,7 @@ function metadataPanel(namespace, task) {
 
   const facts = pairs.map(([name, value]) => [
     h("dt", {}, name),
-    h("dd", {}, value, findMatchingLink(namespace, exactTerm(value, name))),
+    h("dd", {}, value, findMatchingLink(namespace, metadataTerm(name, value))),
   ]);
   return panel("Metadata", "", h("dl", { class: "facts wide" }, facts));
 }
@@ -680,7 +641,7 @@ function payloadPanel(task, copy) {
   if (!payload) return panel("Payload", "", placeholder("Empty"));
 
   const copyPayload = () => copy(editable ?? hexDump(decodeBytes(task.payload)));
-  const copyButton = h("button", { type: "button", class: "button quiet", onclick: copyPayload }, "Copy");
+  const copyButton = button("Copy", copyPayload, "quiet");
   const content = h(
     "pre",
     { class: "payload", tabindex: 0 },
@@ -693,7 +654,6 @@ function payloadPanel(task, copy) {
 
 // Render the times, the origin, the options and the outcome of a task. A fact that the task lacks is omitted.
 function factsPanel(namespace, id, task) {
-  const fact = (name, ...value) => [h("dt", {}, name), h("dd", {}, value)];
   const monoFact = (name, value) => [h("dt", {}, name), h("dd", { class: "mono" }, value)];
   const timeFact = (name, text) => {
     const at = parseTimestamp(text);
@@ -714,7 +674,7 @@ function factsPanel(namespace, id, task) {
     if (task[name]) facts.push(fact(label, task[name]));
   }
   for (const [label, value, isSearchable] of listOptions(task)) {
-    facts.push(fact(label, value, isSearchable && findMatchingLink(namespace, exactTerm(value))));
+    facts.push(fact(label, value, isSearchable && findMatchingLink(namespace, quote(value))));
   }
 
   if (task.batchResult) {
@@ -726,7 +686,7 @@ function factsPanel(namespace, id, task) {
   if (task.requestId) facts.push(monoFact("Request ID", task.requestId));
   facts.push(monoFact("ID", id));
 
-  return panel("Task", "", h("dl", { class: "facts" }, facts));
+  return panel("Task", zoneName(), h("dl", { class: "facts" }, facts));
 }
 
 // An archived task never changes, so its view is not refreshed.
@@ -748,7 +708,9 @@ export async function taskView({ names: [namespace, id] }, { hasRole, runAction,
     fetchExplanation(namespace, id),
   ]);
   const [task, explanation] = live ? [live, liveExplanation] : await fallBackToArchive(namespace, id, liveExplanation);
-  const lines = explanation.remedy ? [...explanation.lines, explanation.remedy] : explanation.lines;
+  const canChange = hasRole("produce") && !task?.isArchived;
+  const remedy = canChange ? explanation.remedy?.replace(REDRIVE_COMMAND, "click Redrive.") : explanation.remedy;
+  const lines = remedy ? [...explanation.lines, remedy] : explanation.lines;
 
   const crumbs = h(
     "div",
@@ -768,10 +730,9 @@ export async function taskView({ names: [namespace, id] }, { hasRole, runAction,
 
   const now = Date.now();
   const due = parseTimestamp(task.nextAttemptAt ?? task.deliverAt);
-  const canChange = hasRole("produce") && !task.isArchived;
   const actions = canChange ? createActions(namespace, id, task, due, now, runAction) : null;
 
-  const renderedLines = renderExplanation(namespace, id, lines, explanation.error);
+  const renderedLines = renderExplanation(task, lines, explanation.error);
   const [title, ...details] = renderedLines;
   const toPlainText = (parts) => parts.map((part) => part.textContent ?? part).join("");
   const text = renderedLines.map(toPlainText).join("\n");
@@ -781,11 +742,7 @@ export async function taskView({ names: [namespace, id] }, { hasRole, runAction,
     title: `${taskName} …${id.slice(-7)}`,
     refreshInterval_s: chooseRefreshInterval_s(task),
     nodes: [
-      viewHeader(
-        crumbs,
-        sqlLink(sql),
-        h("button", { type: "button", class: "button", onclick: copyExplanation }, "Copy explanation"),
-      ),
+      viewHeader(crumbs, sqlLink(sql), button("Copy explanation", copyExplanation)),
       h(
         "div",
         { class: "call" },

@@ -32,6 +32,7 @@ function toZonedIso(ms, useLocal = local) {
 }
 
 export const formatDateTime = (ms) => toZonedIso(ms).slice(0, 19).replace("T", " ");
+export const formatZoned = (ms) => `${formatDateTime(ms)} ${zoneName()}`;
 const isToday = (ms) => toZonedIso(ms).slice(0, 10) === toZonedIso(Date.now()).slice(0, 10);
 
 // Format a timestamp, omitting the date if it is today.
@@ -89,6 +90,27 @@ export const formatDuration = (ms) => {
   return `${Math.round(seconds)} s`;
 };
 
+// Format a configured duration without rounding it, as in "10 d 12 h".
+export function formatExactDuration(ms) {
+  const parts = [];
+  let rest_ms = ms;
+  for (const [unit_s, unit] of DURATION_UNITS.slice(1)) {
+    if (rest_ms >= unit_s * 1000) parts.push(`${Math.floor(rest_ms / (unit_s * 1000))} ${unit}`);
+    rest_ms %= unit_s * 1000;
+  }
+  if (rest_ms || !ms) parts.push(`${rest_ms} ms`);
+  return parts.join(" ");
+}
+
+// Format a rate in the shortest period in which it is a whole number, as in "100 per minute".
+export function formatRate(perSecond) {
+  for (const [unit, unit_s] of Object.entries({ second: 1, minute: 60, hour: 3600, day: 86_400, week: 604_800 })) {
+    const count = Math.round(perSecond * unit_s);
+    if (count / unit_s === perSecond) return `${count} per ${unit}`;
+  }
+  return `${perSecond} per second`;
+}
+
 export const formatRelative = (ms, now = Date.now()) => {
   const distance_ms = Math.abs(ms - now);
   if (distance_ms < 1000) return "now";
@@ -126,8 +148,21 @@ export const parseTimeInput = (text, now = Date.now()) => {
   const time = (typedTime ?? "00:00").replace(/^\d:/, "0$&");
   const defaultZone = local ? "" : "Z";
   const at = Date.parse(`${day}T${time}${typedZone ?? defaultZone}`);
-  return Number.isNaN(at) ? null : at;
+  if (Number.isNaN(at)) return null;
+  if (typedZone || !local) return at;
+
+  // When the clocks change, a local time can occur twice or never. Try the offsets of the days before and after.
+  const wall_ms = Date.parse(`${day}T${time}Z`);
+  const offsets_min = new Set([at - DAY_MS, at + DAY_MS].map((ms) => new Date(ms).getTimezoneOffset()));
+  const readings = [...offsets_min].filter(
+    (offset) => new Date(wall_ms + offset * MINUTE_MS).getTimezoneOffset() === offset,
+  );
+  return readings.length === 1 ? at : null;
 };
+
+export const describeInvalidTime = (text) =>
+  `Invalid time ${text} (examples: -4h, +2h, ${formatDateTime(Date.now()).slice(0, 16)}). ` +
+  "If a change of the clocks skips or repeats it, add an offset such as -05:00.";
 
 // Convert a time bound to its form in URLs, and to its form in input fields.
 export const toUrlBound = (text) => {
@@ -139,7 +174,10 @@ export const toUrlBound = (text) => {
 export const toInputBound = (text) => {
   const at = parseTimeInput(text);
   if (RELATIVE.test(text) || at === null) return text;
-  return formatDateTime(at).replace(/:00$/, "");
+
+  // The short form must denote the same time, which it does not in a repeated hour or with milliseconds.
+  const short = formatDateTime(at).replace(/:00$/, "");
+  return parseTimeInput(short) === at ? short : new Date(at).toISOString();
 };
 
 // A timestamp in a server message, and the relative time that may follow it: "2026-12-24T08:30:00Z (5 min ago)".

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import threading
@@ -95,7 +96,10 @@ def test_search_finds_the_right_page_first(page: Page) -> None:
 
 def test_block_quote_with_a_label_becomes_a_callout(page: Page) -> None:
     page.goto("/install.html")
-    expect(page.locator(".admonition.warning").first).to_contain_text("deletes its tasks when it stops")
+    source = (ROOT / "docs" / "install.md").read_text()
+    starts = re.findall(r"^> \*\*Warning:\*\* ([\w ]+)", source, re.MULTILINE)
+    assert starts
+    expect(page.locator(".admonition.warning")).to_contain_text(starts)
     expect(page.locator("article blockquote")).to_have_count(0)
 
 

@@ -41,7 +41,10 @@ Without weights, the thousands of short entries of the generated reference outra
 """
 _SEARCH_KEYWORDS = {
     "how-to/delay-move-and-cancel-tasks.md": ["cancel"],
+    "how-to/schedule-recurring-tasks.md": ["periodic"],
     "how-to/secure-a-cluster.md": ["TLS"],
+    "how-to/use-the-command-line.md": ["pause"],
+    "how-to/write-typed-tasks.md": ["result"],
 }
 """Words that always lead to a page. Add one only if a better title cannot do that."""
 

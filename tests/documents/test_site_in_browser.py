@@ -32,6 +32,9 @@ ESSENTIAL_QUERIES = {
     "exactly once": ["guarantees"],
     "at least once": ["guarantees", "tasks"],
     "docker": ["install"],
+    "pause a queue": ["use-the-command-line"],
+    "periodic task": ["schedule-recurring-tasks"],
+    "get result": ["write-typed-tasks"],
 }
 """The queries that once led to a wrong page, with the pages that answer each."""
 RIGHT_PAGES = ESSENTIAL_QUERIES | {

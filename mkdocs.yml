@@ -48,7 +48,6 @@ nav:
   - Get started:
       - index.md
       - install.md
-      - demo.md
       - quickstart.md
       - glossary.md
   - How-to guides:

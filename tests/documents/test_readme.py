@@ -41,7 +41,7 @@ FAIL = README.find_block("z4-worker").code
 EXPLAIN = README.find_block("FROM search")
 ALERTS = README.find_block("FROM alerts")
 # The page on the demo shows a query that is rejected.
-DEMO_PAGE = Page(DOCS / "demo.md")
+DEMO_PAGE = Page(DOCS / "install.md")
 SCAN = DEMO_PAGE.find_block("namespace = 'JFK';")
 AIRLINES = DEMO_PAGE.find_block("$.carrier")
 MAKE_DEMO, MAKE_TEST = (line.partition("#")[0] for line in MAKE.splitlines())

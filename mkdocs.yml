@@ -90,7 +90,6 @@ nav:
           - how-to/prepare-for-production.md
           - how-to/run-a-cluster.md
           - how-to/deploy-on-kubernetes.md
-          - how-to/use-a-load-balancer.md
           - how-to/size-a-peer.md
           - how-to/monitor-a-cluster.md
           - how-to/tune-timeouts.md

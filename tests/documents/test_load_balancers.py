@@ -1,13 +1,15 @@
-"""Runs the load balancers of the guide to clusters with the real HAProxy and nginx."""
+"""Runs the documented configuration of a load balancer with the real HAProxy."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 
 import grpc
@@ -22,19 +24,9 @@ from z4sql.proto.rpcs import Rpc
 
 pytestmark = pytest.mark.system
 
-GUIDE = Page(DOCS / "how-to/use-a-load-balancer.md")
+GUIDE = Page(DOCS / "reference/cluster.md")
+ORIGIN = re.search(r"Z4_HTTP_ORIGINS=([^`]+)`", GUIDE.prose)[1]
 PATH = f"{os.environ['PATH']}:/usr/sbin"
-NGINX_FILE = """
-daemon off;
-master_process off;
-pid nginx.pid;
-events {}
-http {
-    access_log off;
-    client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
-    %s
-}
-"""
 
 
 @pytest.fixture(scope="module")
@@ -42,6 +34,7 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
     """Provide a leader, a peer that belongs to no cluster, and a peer that is down."""
     with LocalCluster(tmp_path_factory.mktemp("balanced"), free_ports(3), sql=False) as cluster:
         leader, stranger, _ = cluster.peers
+        leader.environment["Z4_HTTP_ORIGINS"] = ORIGIN
         leader.start()
         stranger.start()
         wait_for(lambda: not leader.check_ready() and stranger.check_ready().startswith("joining"))
@@ -54,23 +47,19 @@ def is_listening(port: int) -> bool:
 
 
 @contextmanager
-def start_proxy(name: str, peers: list[PeerProcess], directory: Path) -> Iterator[str]:
-    """Run the guide's configuration of the program `name` in front of `peers`, and yield its address."""
-    program = shutil.which(name, path=PATH) or pytest.skip(f"{name} is not installed")
-    (config,) = (block.code for block in GUIDE.blocks if block.language == name)
+def start_proxy(peers: list[PeerProcess], directory: Path) -> Iterator[str]:
+    """Run the documented configuration in front of `peers`, and yield its address."""
+    program = shutil.which("haproxy", path=PATH) or pytest.skip("haproxy is not installed")
+    (config,) = (block.code for block in GUIDE.blocks if block.language == "haproxy")
     for number, peer in enumerate(peers, start=1):
         config = config.replace(f"host{number}:6355", peer.service_address)
     port = free_ports(1)[0].service
     address = f"127.0.0.1:{port}"
-    config = config.replace("bind :6355", f"bind {address}").replace("listen 6355", f"listen {address}")
+    config = config.replace("bind :6355", f"bind {address}")
 
     file = directory / "proxy.conf"
-    if name == "nginx":
-        file.write_text(NGINX_FILE % config)
-        command = [program, "-p", directory, "-e", "stderr", "-c", file]
-    else:
-        file.write_text(config + "\n")
-        command = [program, "-f", file]
+    file.write_text(config + "\n")
+    command = [program, "-f", file]
 
     with (directory / "log").open("w") as log, subprocess.Popen(command, stderr=log) as proxy:
         try:
@@ -100,15 +89,22 @@ def check_grpc(address: str) -> None:
         assert len(list(stream)) == 2
 
 
+def get_console_status(address: str, host: str) -> int:
+    with closing(HTTPConnection(address, timeout=HANG_TIMEOUT_S)) as connection:
+        connection.request("GET", "/", headers={"Host": host})
+        return connection.getresponse().status
+
+
 def test_haproxy_sends_calls_only_to_the_ready_peer(peers: list[PeerProcess], tmp_path: Path) -> None:
-    with start_proxy("haproxy", peers, tmp_path) as address:
+    with start_proxy(peers, tmp_path) as address:
         wait_for(lambda: all(f"peer{n} is DOWN" in (tmp_path / "log").read_text() for n in (2, 3)))
         check_grpc(address)
+        assert get_console_status(address, ORIGIN.removeprefix("http://")) == 200
         with Client(address, rpc_timeout=HANG_TIMEOUT_S) as client:
             assert client.get("balanced", client.create("balanced")).state == "scheduled"
 
 
-def test_nginx_skips_the_peers_that_are_down(peers: list[PeerProcess], tmp_path: Path) -> None:
-    leader, _, down = peers
-    with start_proxy("nginx", [down, leader, down], tmp_path) as address:
-        check_grpc(address)
+def test_documented_origin_admits_only_the_name_of_the_load_balancer(peers: list[PeerProcess]) -> None:
+    leader, _, _ = peers
+    hosts = (ORIGIN.removeprefix("http://"), "other:6355")
+    assert [get_console_status(leader.service_address, host) for host in hosts] == [200, 421]

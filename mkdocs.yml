@@ -92,7 +92,6 @@ nav:
           - how-to/deploy-on-kubernetes.md
           - how-to/size-a-peer.md
           - how-to/monitor-a-cluster.md
-          - how-to/tune-timeouts.md
           - how-to/upgrade-a-cluster.md
           - how-to/back-up-and-restore.md
           - how-to/run-a-standby.md

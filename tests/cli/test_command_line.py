@@ -120,6 +120,7 @@ def test_first_log_event_reports_the_version_and_data_directory(tmp_path: Path) 
     for new in (True, False):
         first = json.loads(serve(tmp_path)[0])
         assert (first["event"], first["version"], first["new"]) == ("peer_starting", RELEASE, new)
+        assert first["election_timeout_s"] > first["heartbeat_interval_s"] == 0.1
         assert first["db_data_dir"] == str(tmp_path / "db")
         (tmp_path / "peer" / "CURRENT").write_text("")
 

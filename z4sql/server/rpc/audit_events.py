@@ -66,8 +66,13 @@ def _refine(_request: Message, _response: bytes | None, _event: AuditEvent) -> N
 
 
 @_refine.register
-def _refine_change_task(request: pb.ChangeTaskRequest, _response: bytes | None, event: AuditEvent) -> None:
+def _refine_change_task(request: pb.ChangeTaskRequest, response: bytes | None, event: AuditEvent) -> None:
     event.action = request.WhichOneof("change") or ""
+
+    further_count = len(request.further_tasks)
+    if further_count and response is not None:
+        further_count = len(pb.ChangeTaskResponse.FromString(response).further_tasks)
+    event.count = 1 + further_count
 
 
 @_refine.register

@@ -37,6 +37,8 @@ def weigh(size_bytes: int, request: Message | None = None) -> int:
     writes = 1
     if isinstance(request, pb.WriteKeysRequest):
         writes = max(len(request.operations) + len(request.conditions), 1)
+    elif isinstance(request, pb.ChangeTaskRequest):
+        writes += len(request.further_tasks)
     return writes + size_bytes // _ITEM_BYTES
 
 

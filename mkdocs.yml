@@ -52,20 +52,21 @@ nav:
       - glossary.md
   - How-to guides:
       - how-to/index.md
-      - Write an application:
+      - The first week:
           - how-to/write-typed-tasks.md
+          - how-to/run-a-worker.md
           - how-to/delay-move-and-cancel-tasks.md
           - how-to/handle-failures-and-retries.md
+          - how-to/test-your-application.md
+          - how-to/troubleshoot-tasks.md
+      - Write an application:
           - how-to/reminder-recipes.md
-          - how-to/run-a-worker.md
           - how-to/run-many-tasks-quickly.md
           - how-to/schedule-recurring-tasks.md
-          - how-to/test-your-application.md
           - how-to/deploy-task-code.md
           - how-to/choose-a-retention.md
       - Find and manage tasks:
           - how-to/query-tasks-with-sql.md
-          - how-to/troubleshoot-tasks.md
           - how-to/use-the-web-console.md
           - how-to/use-the-command-line.md
       - Use a framework or a client:

@@ -18,7 +18,7 @@ from tests.cli.runner import run_cli
 from tests.sql_queries import connect, query, query_replica, wait_for_first_replica
 from tests.system.support.peers import FaultyCluster, FaultyPeer, read_leader_name
 from tests.system.support.releases import run_source, source_of
-from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, InvalidArgument, Unavailable, WaitTimeout
 from z4sql.client.transports.grpc import decode_failure
 from z4sql.proto import z4_pb2 as pb
@@ -146,7 +146,7 @@ def test_query_fails_unless_its_consistency_is_local(outage, sql):
     # The second attempt finds the statement in the cache.
     for _ in range(2):
         with pytest.raises(pymysql.OperationalError) as raised:
-            query_by_default(outage.stale, sql, timeout_s=1)
+            query_by_default(outage.stale, sql, timeout_s=EXPIRING_TIMEOUT_S)
         code, message = raised.value.args
         assert code == 1205
         assert " behind" in message and "z4_consistency = 'local'" in message

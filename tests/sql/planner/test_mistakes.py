@@ -116,5 +116,6 @@ async def test_working_condition_has_no_warning(service: QueryService, condition
 
 @pytest.mark.parametrize("typed", ["+1-415-555-0123", "2030/0042", "0x4a42"])
 async def test_search_for_an_unquoted_expression_warns(service: QueryService, typed: str) -> None:
-    _, (warning,) = await run_condition(service, f"value = {typed}")
+    _, (warning, empty_note) = await run_condition(service, f"value = {typed}")
     assert warning.endswith(f"write '{typed}'")
+    assert "archived_tasks" in empty_note

@@ -94,7 +94,7 @@ class Members:
                 node = NodeId(await self._change(AddLearner(name, address)))
         except TimeoutError:
             raise OutcomeUnknown(
-                f"adding {name} timed out after {timeout_s} s; the change may still be committed"
+                f"adding {name} timed out after {timeout_s:.1f} s; the change may still be committed"
             ) from None
 
         # Start its replica, and promote it. After a failure, remove it again.
@@ -107,7 +107,7 @@ class Members:
         except (TimeoutError, RaftError, asyncio.CancelledError) as error:
             await self._roll_back(node, name)
             if isinstance(error, TimeoutError):
-                problem = f"cannot add {name} at {address}: it made no progress for {timeout_s} s"
+                problem = f"cannot add {name} at {address}: it made no progress for {timeout_s:.1f} s"
                 raise MembershipError(f"{problem}; the membership is unchanged") from error
             if isinstance(error, (Unreachable, PeerRejected)):
                 raise MembershipError(str(error)) from error
@@ -251,7 +251,7 @@ class Members:
                         await asyncio.sleep(_RETRY_S)
                         leader = self._context.leader(self._shard)
             except TimeoutError:
-                raise MembershipError(f"the leadership transfer timed out after {timeout_s} s") from None
+                raise MembershipError(f"the leadership transfer timed out after {timeout_s:.1f} s") from None
 
         if name is not None and leader.name != name:
             raise MembershipError(
@@ -553,7 +553,7 @@ async def _within(timeout_s: float, failure: str) -> AsyncIterator[None]:
             yield
     except TimeoutError:
         raise OutcomeUnknown(
-            f"{failure} timed out after {timeout_s} s; the change may still be committed"
+            f"{failure} timed out after {timeout_s:.1f} s; the change may still be committed"
         ) from None
 
 

@@ -50,6 +50,11 @@ async def test_transfer_error_names_both_members_when_another_becomes_leader() -
         await members(MEMBERS[2]).transfer("n2", 1)
 
 
+async def test_transfer_error_rounds_a_timeout_that_was_computed_from_a_deadline() -> None:
+    with pytest.raises(MembershipError, match=r"timed out after 0\.1 s"):
+        await members(MEMBERS[0]).transfer("n2", 0.0996761060001516)
+
+
 class RecordingHandover:
     """A `Handover` that commits one command, which is possible only while its host is still the leader."""
 

@@ -7,10 +7,15 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
 from prometheus_client import REGISTRY
 
 from tests.sql.cookbook import CookbookRunner
+from tests.sql_queries import query
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.runtime.metrics import Metrics
+from z4sql.testing import TestCluster
 
 DIRECTORY = Path(__file__).parents[2] / "docs" / "grafana"
 _MACROS = (
@@ -40,12 +45,29 @@ async def test_every_query_of_the_tasks_dashboard_succeeds(tmp_path: Path) -> No
     assert len(queries) >= 8
     kitchen = CookbookRunner(tmp_path / "state")
     try:
-        for query in queries:
+        for sql in queries:
             for macro, text in _MACROS:
-                query = re.sub(macro, text, query)
-            assert (await kitchen.run_query(query)).count("\n") >= 3, query
+                sql = re.sub(macro, text, sql)
+            assert (await kitchen.run_query(sql)).count("\n") >= 3, sql
     finally:
         kitchen.close()
+
+
+@pytest.mark.system
+def test_errors_panel_counts_failures_without_an_error_text() -> None:
+    (panel,) = [text for text in _texts("tasks-mysql.json", "rawSql") if "GROUP BY last_error" in text]
+    sql = panel.replace("$namespace", "mail").replace("$__timeFilter(last_attempt_at)", "TRUE")
+
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
+        for _ in range(3):
+            cluster.client.create("mail")
+        with cluster.client.consume("mail", limit=3) as deliveries:
+            for delivery, error in zip(deliveries, ("", "", "bounced"), strict=True):
+                delivery.dead(error)
+
+        cluster.client.create("mail")
+        wait_for(lambda: is_serving_sql(cluster.sql_port), "the SQL port")
+        assert [tasks for _, tasks, _ in query(cluster.sql_port, sql)] == [2, 1]
 
 
 def test_every_metric_of_the_cluster_dashboard_is_exported() -> None:

@@ -237,7 +237,7 @@ def test_command_fails_unless_it_allows_stale_data(survivor, command):
 
     failed = survivor.z4t(*words, "--timeout", f"{CATCH_UP_TIMEOUT_S}s")
     assert failed.returncode != 0
-    assert "--allow-stale" in failed.stderr
+    assert " behind" in failed.stderr and "--allow-stale" in failed.stderr
 
     assert survivor.z4t(*words, "--allow-stale").returncode == 0
 
@@ -248,7 +248,7 @@ def test_stale_export_replaces_no_file(survivor, tmp_path):
 
     failed = survivor.z4t("export", "mail", file)
     assert failed.returncode != 0
-    assert "--allow-stale" in failed.stderr
+    assert " behind" in failed.stderr and "--allow-stale" in failed.stderr
     assert file.read_text() == "a newer export"
 
     assert survivor.z4t("export", "mail", file, "--allow-stale").returncode == 0

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import math
+from datetime import timedelta
 from typing import TYPE_CHECKING, TypedDict
 
-from z4sql.cli.base.connection import connect, wait_for_leader
+from z4sql.cli.base.connection import connect, probe_endpoints, wait_for_leader
 from z4sql.cli.base.errors import CommandError
+from z4sql.times import format_duration
 
 if TYPE_CHECKING:
     from z4sql.client import Client
@@ -52,6 +55,15 @@ def connect_for_read(options: argparse.Namespace) -> Client:
             wait_for_leader(options)
         except CommandError as error:
             problem = str(error).removesuffix(".")
-            advice = "To read this peer's old data anyway, pass --allow-stale"
-            raise CommandError(f"{problem}. {advice}", error.code) from None
+            raise CommandError(f"{problem}. {_describe_stale_read(options)}", error.code) from None
     return client
+
+
+def _describe_stale_read(options: argparse.Namespace) -> str:
+    """Return how to read without a leader, and how old the data may be if the peer reports that."""
+    _, info = probe_endpoints(options)
+    if info is None or not info.lag_ms:
+        return "To read this peer's old data anyway, pass --allow-stale"
+
+    lag = format_duration(timedelta(seconds=math.ceil(info.lag_ms / 1000)))
+    return f"{info.server_id} may be {lag} behind. To read its old data anyway, pass --allow-stale"

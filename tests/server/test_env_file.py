@@ -28,6 +28,12 @@ def test_file_sets_the_same_values_as_the_environment(tmp_path, line_end, encodi
     assert data_directories({"config": file}, {}) == (Path("/my data/db"), Path("/$log#1"))
 
 
+def test_suffix_may_have_capitals(tmp_path):
+    file = tmp_path / "Z4.ENV"
+    file.write_text("Z4_DB_DATA_DIR=/db\nZ4_PEER_DATA_DIR=/log\n")
+    assert data_directories({"config": file}, {}) == (Path("/db"), Path("/log"))
+
+
 @pytest.mark.parametrize(
     ("line", "cause"),
     [

@@ -242,6 +242,16 @@ def test_command_fails_unless_it_allows_stale_data(survivor, command):
     assert survivor.z4t(*words, "--allow-stale").returncode == 0
 
 
+def test_search_for_an_id_names_the_lag_and_the_command_that_works(survivor):
+    failed = survivor.z4t("task", "get", survivor.task_id, "--timeout", f"{CATCH_UP_TIMEOUT_S}s")
+    assert failed.returncode != 0
+    assert " behind" in failed.stderr and "z4t task get NAMESPACE ID --allow-stale" in failed.stderr
+
+    refused = survivor.z4t("task", "get", survivor.task_id, "--allow-stale")
+    assert refused.returncode == 2
+    assert "z4t task get NAMESPACE ID --allow-stale" in refused.stderr
+
+
 def test_stale_export_replaces_no_file(survivor, tmp_path):
     file = tmp_path / "mail.jsonl"
     file.write_text("a newer export")

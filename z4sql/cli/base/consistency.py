@@ -49,21 +49,31 @@ def connect_for_read(options: argparse.Namespace) -> Client:
     Raises:
         CommandError: No endpoint is usable, or a leader is needed and there is none.
     """
-    client = connect(options)
     if read_consistency(options)["linearizable"]:
-        try:
-            wait_for_leader(options)
-        except CommandError as error:
-            problem = str(error).removesuffix(".")
-            raise CommandError(f"{problem}. {_describe_stale_read(options)}", error.code) from None
+        return connect_for_current_read(options, remedy="pass --allow-stale")
+    return connect(options)
+
+
+def connect_for_current_read(options: argparse.Namespace, *, remedy: str) -> Client:
+    """Return the command's connected client once there is a leader. `remedy` says how to read without one.
+
+    Raises:
+        CommandError: No endpoint is usable, or there is no leader.
+    """
+    client = connect(options)
+    try:
+        wait_for_leader(options)
+    except CommandError as error:
+        problem = str(error).removesuffix(".")
+        raise CommandError(f"{problem}. {_describe_stale_read(options, remedy)}", error.code) from None
     return client
 
 
-def _describe_stale_read(options: argparse.Namespace) -> str:
+def _describe_stale_read(options: argparse.Namespace, remedy: str) -> str:
     """Return how to read without a leader, and how old the data may be if the peer reports that."""
     _, info = probe_endpoints(options)
     if info is None or not info.lag_ms:
-        return "To read this peer's old data anyway, pass --allow-stale"
+        return f"To read this peer's old data anyway, {remedy}"
 
     lag = format_duration(timedelta(seconds=math.ceil(info.lag_ms / 1000)))
-    return f"{info.server_id} may be {lag} behind. To read its old data anyway, pass --allow-stale"
+    return f"{info.server_id} may be {lag} behind. To read its old data anyway, {remedy}"

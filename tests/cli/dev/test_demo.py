@@ -52,6 +52,16 @@ def test_demo_stages_an_incident_on_an_existing_cluster() -> None:
             )
             return [row[:2] for row in response.json().get("rows", ()) if row[0] == "ValueError"]
 
+        def has_both_alerts() -> bool:
+            response = httpx.post(
+                f"http://{cluster.address}/v1/sql",
+                json={"query": "SELECT * FROM alerts"},
+                timeout=HANG_TIMEOUT_S,
+            )
+            return (
+                "cannot parse the phone number" in response.text and "displays.example.com" in response.text
+            )
+
         try:
             assert wait_for(find_incident, "the incident", timeout_s=2 * HANG_TIMEOUT_S) == [
                 ["ValueError", "worker-2:57/2.4.0"]
@@ -59,6 +69,7 @@ def test_demo_stages_an_incident_on_an_existing_cluster() -> None:
             assert any(task.state == "done" for task in cluster.client.list(DEPARTURES))
             dead = next(iter(cluster.client.list(BOARDING_PASSES, states=["dead"])))
             assert "sending the boarding pass" in cluster.client.get(dead.namespace, dead.id).failures[0].log
+            wait_for(has_both_alerts, "the alerts", timeout_s=2 * HANG_TIMEOUT_S)
         finally:
             demo.send_signal(signal.SIGTERM)
         assert (demo.communicate(timeout=HANG_TIMEOUT_S)[1], demo.returncode) == ("", 0)

@@ -37,8 +37,9 @@ _TRAFFIC_WINDOW: Final = timedelta(hours=8)
 _BATCH_SIZE: Final = 500
 _START_DELAY: Final = timedelta(seconds=5)
 """Delay before the first task is due, so that no task is already late when it is created."""
-_EARLY_FLIGHTS: Final = 12
-"""The number of flights that depart in the first seconds, so that the incident starts promptly."""
+_EARLY_FLIGHTS: Final = 60
+"""The number of flights that depart in the first seconds, so that both failures soon become alerts."""
+_EARLY_INTERVAL: Final = timedelta(milliseconds=200)
 
 _log = logging.getLogger("airline")
 
@@ -142,7 +143,7 @@ async def _serve(workers: dict[str, _Airline], lifetime: Future[None]) -> None:
 def _generate_departures(airline: _Airline, start_at: datetime) -> Iterator[NewTask]:
     for number, (after, row) in enumerate(_list_flights()):
         flight = f"{row['carrier']} {row['flight']}"
-        delay = timedelta(seconds=number) if number < _EARLY_FLIGHTS else after
+        delay = number * _EARLY_INTERVAL if number < _EARLY_FLIGHTS else after
         departure = airline.depart.using(deliver_at=start_at + delay, metadata={"flight": flight})
         yield departure.prepare(flight, row["dest"]).task
 

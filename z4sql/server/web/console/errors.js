@@ -108,7 +108,7 @@ FROM similar GROUP BY fingerprint ORDER BY tasks DESC, fingerprint LIMIT ${MAX_G
     Object.assign(group, {
       dead: dead?.n ?? 0,
       error: (dead ?? group).error,
-      hasSeveralMessages: new Set(messages).size > 1,
+      hasSeveralMessages: new Set(messages.map((message) => message ?? "")).size > 1,
     });
   }
   return groups;
@@ -240,7 +240,9 @@ function messagesPanel(messages, latest, context) {
 
   const columns = [["Message", "wrapped"], ["Tasks", "num"], ["Dead", "num"], ...(canRedrive ? ["Actions"] : [])];
   const note = describeShown(messages, "of the tasks whose last failure has this cause");
-  return panel(["Messages", sqlLink(messages.sql, "quiet")], note, table(columns, messages.map(cells)));
+  const hint =
+    messages[0].row_count > messages.length && placeholder("To find another message, search for error:TEXT.");
+  return panel(["Messages", sqlLink(messages.sql, "quiet")], note, table(columns, messages.map(cells)), hint);
 }
 
 function workersPanel(title, column, rows) {

@@ -203,7 +203,7 @@ function fetchRecentErrors(selection) {
   const order = `ORDER BY last_attempt_at DESC LIMIT ${MAX_ERRORS}`;
   const select = (state) => {
     const { table: source, where } = selection.with({ state });
-    return `(SELECT ${TASK_COLUMNS}, last_attempt_at FROM ${source} WHERE ${where} AND last_error <> '' ${order})`;
+    return `(SELECT ${TASK_COLUMNS}, last_attempt_at FROM ${source} WHERE ${where} ${order})`;
   };
   return queryRows(`${select("failing")}\nUNION ALL ${select("dead")}\n${order}`);
 }

@@ -21,7 +21,7 @@ function describeLastEvent(task) {
 
   switch (displayState(task)) {
     case "failing": {
-      const error = task.last_error || "the worker did not respond";
+      const error = task.last_error || "no error message";
       return `${error}; next retry ${next > now ? formatRelative(next) : "now"}`;
     }
     case "leased": {

@@ -70,7 +70,11 @@ const emptyOverview = ({ session, hasRole }) => ({
           "p",
           {},
           hasRole("produce")
-            ? "Save this program as tasks.py, and run it to create the first task. z4-worker tasks:app then runs the task."
+            ? [
+                "Save this program as tasks.py, and run it to create the first task. To run the task, start ",
+                h("code", {}, "z4-worker tasks:app"),
+                ".",
+              ]
             : "Tasks appear here once a user with the produce role creates one.",
         ),
         !session.namespaces.includes("*") &&

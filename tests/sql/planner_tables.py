@@ -80,8 +80,12 @@ def planned(
 ) -> tuple[Plan, exp.Expression]:
     query = parse(sql)
     context = StatementContext(NOW_US, zone, user_variables=variables or {})
-    evaluation = Evaluation(_engine(), QueryLimits(), _NAMESPACE_ROWS)
-    return Planner(bind(query, Tables(), "z4"), sql, context).plan(context, evaluation), query
+    return Planner(bind(query, Tables(), "z4"), sql, context).plan(context, create_evaluator()), query
+
+
+def create_evaluator() -> Evaluation:
+    """Return the evaluator with which the server plans a query whose constants need the engine."""
+    return Evaluation(_engine(), QueryLimits(), _NAMESPACE_ROWS)
 
 
 @cache

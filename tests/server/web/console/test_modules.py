@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.node import NODE
+from tests.sql.planner_tables import create_evaluator
 from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.mysql.binder.bind import bind
@@ -249,7 +250,7 @@ def test_find_searches_all_time_through_the_search_index(module_dir: Path) -> No
     for text, where in build_conditions(module_dir, inputs).items():
         sql = f"SELECT id FROM tasks WHERE {where}"
         planner = Planner(bind(parse(sql), Z4Catalog(), "z4"), sql, StatementContext(0))
-        (plan,) = planner.plan(StatementContext(0)).references.values()
+        (plan,) = planner.plan(StatementContext(0), create_evaluator()).references.values()
         assert plan.search and ("last_error" in where) == text.startswith("error:"), text
         assert all(one.from_us == 0 and one.to_us > MAX_DELIVER_AT_US - 1_000 for one in plan.ranges)
 

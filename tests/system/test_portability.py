@@ -16,7 +16,7 @@ from z4sql.client import Client
 pytestmark = pytest.mark.system
 
 WITHOUT_LINUX = """
-import os, resource, socket, sys, sysconfig, time, urllib.request
+import fcntl, os, resource, socket, sys, sysconfig, time, urllib.request
 
 import asyncio, duckdb, grpc, numpy, pyarrow, uvloop  # They choose their native code by the real platform.
 
@@ -49,6 +49,13 @@ def setrlimit(kind, limits, original=resource.setrlimit):
     original(kind, limits)
 
 
+def control_file(descriptor, command, *arguments, original=fcntl.fcntl):
+    if command != fcntl.F_FULLFSYNC:
+        return original(descriptor, command, *arguments)
+    print("drive cache flushed", file=sys.stderr)
+
+
+fcntl.F_FULLFSYNC, fcntl.fcntl = 51, control_file
 sys.addaudithook(hide_proc)
 os.stat, resource.setrlimit = stat, setrlimit
 print("Linux-only calls removed", file=sys.stderr)
@@ -87,7 +94,7 @@ def test_peer_stores_delivers_and_queries_tasks_without_linux_only_calls(tmp_pat
         wait_for(lambda: ballast.exists() and ballast.stat().st_blocks, "an allocated ballast file")
         assert peer.stop() == 0
         assert "Linux-only calls removed" in peer.log_text()
-        assert "writes_not_durable" in peer.log_text()
+        assert "drive cache flushed" in peer.log_text()
         assert "Traceback" not in peer.log_text()
 
 

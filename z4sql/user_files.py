@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import codecs
 import errno
+import re
 from pathlib import Path
 from typing import Final
 
 NOT_UTF_8: Final = "the text is not UTF-8; save it as UTF-8"
-NOT_PEM: Final = "is not in PEM format, or is not saved as ASCII or UTF-8"
-PEM_START: Final = b"-----BEGIN "
+NOT_PEM: Final = "is not in PEM format, or is not saved as ASCII or UTF-8 with Unix or Windows line ends"
+PEM_START: Final = re.compile(rb"-----BEGIN [^\r\n]*\r*\n")
 
 
 def read_text(path: str | Path) -> str:

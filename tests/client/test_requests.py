@@ -230,8 +230,11 @@ def test_failed_batch_completes_all_of_its_futures(responses: int | None) -> Non
     _run(create())
 
 
-def test_invalid_certificate_files_are_rejected_before_connecting(tmp_path: Path) -> None:
-    (tmp_path / "words.crt").write_text("hello")
+@pytest.mark.parametrize(
+    "content", [b"hello", b"-----BEGIN CERTIFICATE-----\rAAAA\r-----END CERTIFICATE-----\n"]
+)
+def test_invalid_certificate_files_are_rejected_before_connecting(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "words.crt").write_bytes(content)
 
     async def create_client(tls: Tls) -> None:
         async with AsyncClient("127.0.0.1:6355", tls=tls):

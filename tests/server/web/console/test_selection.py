@@ -401,7 +401,7 @@ def test_bulk_actions_change_exactly_the_counted_tasks(shop: Shop, console: Cons
     select_all(page, f"#/tasks?q={KIM}")
     press(page, "Run now")
     expected = shop.select(to(KIM), in_namespace("mail_"))
-    confirm(page, shop, "Run", expected, Counter({KIM: len(expected)}))
+    confirm(page, shop, "Run", expected, Counter(shop.tasks[one].metadata["to"] for one in expected))
 
 
 def test_dialog_lists_the_ten_most_common_values_and_counts_the_rest(
@@ -414,6 +414,20 @@ def test_dialog_lists_the_ten_most_common_values_and_counts_the_rest(
     press(page, "Cancel")
     listed = [f"user{n}{n}" for n in range(13, 3, -1)]
     expect(page.locator("dialog tbody tr")).to_have_text([*listed, "3 other values6"])
+
+
+def test_dialog_lists_the_stored_spellings_of_plain_text(shop: Shop, console: ConsoleBrowser) -> None:
+    shop.create("spellings", ["Οδός"] * 4, DAY)
+    shop.create("spellings", ["other"] * 3, DAY, payload='{"to": ["οδός", "Οδος"]}'.encode())
+    shop.create("spellings", ["other"] * 2, DAY, limit_key="οΔός")
+    shop.client.create("spellings", payload='"ΟΔός"'.encode())
+    shop.env.count("TRUE", "spellings")
+    page = console.open("#/keys")
+    select_all(page, "#/tasks?q=οδΌς")
+    press(page, "Cancel")
+    expect(page.locator("dialog tbody tr")).to_have_text(["Οδός4", "οδός3", "οΔός2", "ΟΔός1"])
+    press(page, "Cancel 10 tasks")
+    expect(page.locator(".toasts")).to_have_text("10 canceled")
 
 
 def test_unchanged_forms_change_nothing(shop: Shop, console: ConsoleBrowser) -> None:

@@ -17,6 +17,8 @@ export const isId = (text) => ID.test(text.trim());
 export const escapeLike = (text) => text.replace(/[\\%_]/g, "\\$&");
 export const quote = (text) => `"${text.replaceAll('"', '""')}"`;
 const unquote = (text) => (IS_QUOTED.test(text) ? text.slice(1, -1).replaceAll('""', '"') : text);
+// Unlike LOWER in SQL, `toLowerCase` has special rules for İ and for a final Σ.
+const foldCase = (text) => text.replaceAll("İ", "i").toLowerCase().replaceAll("ς", "σ");
 export const exactly = (text) => `${literal(text)} COLLATE utf8mb4_0900_bin`;
 
 // Build the term for exactly this value of a metadata key. A quoted key never refers to a column.
@@ -70,7 +72,15 @@ function matchWhole(value) {
   if (value.isExact) inValues += ` AND (${text} MEMBER OF (metadata->'$.*') OR ${text} MEMBER OF (argument_values))`;
 
   const alternatives = [inValues, ...NAME_COLUMNS.map((column) => compare(column, value))];
-  return { words: `a value ${value.words}`, where: `(${alternatives.join("\n    OR ")})`, matched: text };
+  const where = `(${alternatives.join("\n    OR ")})`;
+
+  // The column `keywords` is in lowercase, so the stored spellings come from its sources.
+  const matched = `JSON_ARRAY(metadata->'$.*', argument_values, ${NAME_COLUMNS.join(", ")})`;
+  const normalize = value.isExact ? String : foldCase;
+  const wanted = normalize(value.text);
+  const matches = (stored) => stored !== null && normalize(stored) === wanted;
+  const listMatches = (candidates) => JSON.parse(candidates).flat().filter(matches);
+  return { words: `a value ${value.words}`, where, matched, listMatches };
 }
 
 /**

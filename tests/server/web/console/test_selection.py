@@ -270,6 +270,7 @@ def test_numbers_of_the_overview_open_their_tasks(shop: Shop, console: ConsoleBr
     dead = alerts.filter(has_text="15 new dead tasks")
     key_errors = page.locator(".errors li", has_text="KeyError")
     expect(key_errors).to_contain_text("several messages")
+    expect(dead).to_contain_text("The error has several messages. KeyError")
     expect(page.locator(".summary")).to_contain_text(f"Paused, and not counted as overdue: {PAUSED}")
     expect(alerts.filter(has_text=PAUSED)).to_have_count(0)
 

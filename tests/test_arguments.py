@@ -80,8 +80,10 @@ def test_call_has_the_same_columns_in_every_format(payload: bytes) -> None:
         (celery_payload(b"pin", argsrepr="(b'xxx',)"), "b'xxx'", ""),
         (celery_payload(Decimal(7), argsrepr="(Decimal('0'),)"), "Decimal('0')", ""),
         (celery_payload(ORDER, argsrepr="(UUID('***'),)"), "UUID('***')", ""),
+        (b'{"n": 1e400, "m": [-2.50E+999, 1.5]}', "n=1e400, m=[-2.50E+999, 1.5]", "inf -inf 1.5"),
+        (b'[-1e400, "-inf", Infinity]', "-1e400, '-inf', inf", "-inf inf"),
     ],
-    ids=range(23),
+    ids=range(25),
 )
 def test_columns_show_only_visible_arguments(payload: bytes, shown: str | None, values: str) -> None:
     assert (format_arguments(payload), read_values(payload)) == (shown, values.split())

@@ -1,7 +1,7 @@
-"""Finds the edits of a schedule that a leader of 0.10.0 has recorded only in the history.
+"""Finds the edits of a schedule that are recorded only in the history, and not in its stored plan.
 
 `Calendar.reinterpret` must not mistake the gap that an edit or a pause has left for a change of the time zone
-rules. Since 0.11.0, the plan itself records them (`record_interruption`).
+rules. A new edit is also recorded in the plan (`record_interruption`).
 """
 
 from __future__ import annotations

@@ -154,7 +154,7 @@ class SqlSupervisor:
                 self._port.reject_clients("the SQL process failed to start")
             self._ready.clear()
             if self._on_counts is not None:
-                self._on_counts({"connections": 0, "memory": {}})
+                self._on_counts({"connections": 0, "memory": {}, "allocations": 0})
 
             if loop.time() - started_s > _STABLE_S:
                 backoff_s = _INITIAL_BACKOFF_S

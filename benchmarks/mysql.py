@@ -1,7 +1,5 @@
 """Compares the speed of SQL queries in z4 and in MySQL, on the same million tasks in one namespace.
 
-``python -m benchmarks.mysql [--tasks N] [--z4-only] [--stored N] [--idle-stored N] [--directory PATH]``
-
 Each query is measured in four situations:
 
 - first: The query runs for the first time, after the tasks were loaded.

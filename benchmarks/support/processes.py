@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -69,3 +70,9 @@ def list_children(pid: int) -> list[int]:
         with suppress(FileNotFoundError, ProcessLookupError):  # The thread has exited.
             children += map(int, path.read_text().split())
     return children
+
+
+def can_start_session() -> bool:
+    """Return whether a child of this process can leave its session, which ``one_session.c`` prevents."""
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as child:
+        return os.getsid(child.pid) != os.getsid(0)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from benchmarks.support.load import find_percentile_ms
+from benchmarks.support.processes import can_start_session
 
 Item = TypeVar("Item")
 
@@ -25,7 +26,14 @@ _RATE_SUFFIX = "per second"
 
 
 def print_environment(*version_commands: Sequence[str]) -> None:
-    """Print the interpreter, the CPU, and the version of z4 and of each other system."""
+    """Print the interpreter, the CPU, and the version of z4 and of each other system.
+
+    Raises:
+        SystemExit: A server could get a larger share of the processors than its rival.
+    """
+    if can_start_session():
+        sys.exit("cannot share the processors equally without one_session.c. Run this benchmark with make.")
+
     has_pgo = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
     print(
         f"{platform.python_implementation()} {platform.python_version()} "

@@ -15,6 +15,7 @@ from z4sql.mysql.errors import ReplicaUnavailable
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.executor.query_run import QueryRun
 from z4sql.sql.scan.sources import ranges
+from z4sql.tasks.formats import runs
 from z4sql.tasks.formats.model import NewTask
 
 NAMES = [f"shop.{number}" for number in range(6)]
@@ -85,6 +86,25 @@ async def test_query_includes_a_namespace_that_is_created_while_it_waits(world, 
     new_names += [f"shop.{number}" for number in range(100)]
     with pytest.raises(ReplicaUnavailable):
         await run_query(world.service, sql)
+
+
+@pytest.mark.parametrize("task_count", [1, 600], ids=["tiny ranges", "common value"])
+async def test_search_that_scans_misses_the_writes_after_a_new_namespace(world, monkeypatch, task_count):
+    """An incremental copy that saw such a write would never read the first task of the new namespace."""
+    monkeypatch.setattr(runs, "RUN_SLOTS", 16)
+    catch_up(world.machine, world.log)
+    world.log.create(world.machine, [NewTask("shop.old", {"plan": "free"})] * task_count)
+    catch_up(world.machine, world.log)
+    start = QueryRun.start
+
+    def write_and_start(run, threads):
+        for name in ("shop.new", "shop.old"):
+            world.create(NewTask(name, {"plan": "free"}))
+        start(run, threads)
+
+    monkeypatch.setattr(QueryRun, "start", write_and_start)
+    sql = f"SELECT namespace, COUNT(*) FROM tasks {WHERE} AND metadata->>'$.plan' = 'free' GROUP BY 1"
+    assert await run_query(world.service, sql) == [("shop.old", task_count)]
 
 
 async def test_query_ignores_new_namespaces_outside_its_pattern(world, monkeypatch):

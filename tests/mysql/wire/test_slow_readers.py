@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import ssl
 import sys
 import time
@@ -42,6 +43,8 @@ def test_server_notices_progress_before_a_slow_reader_counts_as_stalled(
         start(clock)
 
     monkeypatch.setattr(StallClock, "start", count_wait)
+    # Python from conda-forge lacks this constant.
+    monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)
     client_tls = None
     settings = WireSettings()
     if has_tls:

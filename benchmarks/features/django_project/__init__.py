@@ -1,0 +1,1 @@
+"""The Django project of the rows in `benchmarks.features.django_tasks`."""

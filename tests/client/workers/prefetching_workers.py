@@ -9,7 +9,7 @@ import pytest
 
 from tests.waiting import UNREACHED_TIMEOUT_S, wait_for
 from z4sql.client import Client, Task, Worker
-from z4sql.client.workers import automatic_prefetch
+from z4sql.client.workers import prefetch_policy
 
 CHILD_NAMESPACE = "automatic.child"
 KILLED_NAMESPACE = "automatic.killed"
@@ -20,11 +20,11 @@ def ignore_machine_speed(patch: pytest.MonkeyPatch) -> None:
 
     One slot then prefetches too, so that a single task can block the worker.
     """
-    patch.setattr(automatic_prefetch, "_MIN_SLOTS", 1)
-    patch.setattr(automatic_prefetch, "_MIN_TASKS_PER_S", 0.5 / UNREACHED_TIMEOUT_S)
+    patch.setattr(prefetch_policy, "_MIN_SLOTS", 1)
+    patch.setattr(prefetch_policy, "_MIN_TASKS_PER_S", 0.5 / UNREACHED_TIMEOUT_S)
     for name in ("_WINDOW_S", "_MAX_RUN_S", "_TARGET_WAIT_S", "_MAX_WAIT_S"):
-        patch.setattr(automatic_prefetch, name, UNREACHED_TIMEOUT_S)
-    patch.setattr(automatic_prefetch, "_MAX_ROUND_TRIP_S", 1_000 * UNREACHED_TIMEOUT_S)
+        patch.setattr(prefetch_policy, name, UNREACHED_TIMEOUT_S)
+    patch.setattr(prefetch_policy, "_MAX_ROUND_TRIP_S", 1_000 * UNREACHED_TIMEOUT_S)
 
 
 def wait_for_file(task: Task) -> None:

@@ -24,7 +24,7 @@ from tests.client.workers.prefetching_workers import (
 from tests.client.workers.running import running, state
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, NewTask, Task, Worker
-from z4sql.client.workers import automatic_prefetch
+from z4sql.client.workers import prefetch_policy
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -65,7 +65,7 @@ def test_worker_prefetches_by_default_and_returns_overdue_tasks_at_no_cost(
 
     with running(worker):
         wait_for_state(client, namespace, waiting, "leased")
-        monkeypatch.setattr(automatic_prefetch, "_MAX_WAIT_S", 0.5)
+        monkeypatch.setattr(prefetch_policy, "_MAX_WAIT_S", 0.5)
         wait_for_state(client, namespace, waiting, "scheduled")
 
         gate.touch()

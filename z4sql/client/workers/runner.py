@@ -171,7 +171,7 @@ class HandlerRunner:
         process = None if self._processes is None else self._processes.take()
         self._in_slots[delivery] = process
         if self._automatic is not None:
-            self._automatic.record_start()
+            self._automatic.policy.record_start()
 
         running = asyncio.create_task(self._run(delivery, process))
         self._running.add(running)
@@ -184,7 +184,7 @@ class HandlerRunner:
 
     def _free_slot(self, delivery: AsyncDelivery) -> None:
         if self._automatic is not None and delivery in self._in_slots:
-            self._automatic.record_finish()
+            self._automatic.policy.record_finish()
 
         process = self._in_slots.pop(delivery, None)
         if process is not None and self._processes is not None:

@@ -7,24 +7,12 @@ import signal
 
 import pytest
 
-from tests.waiting import UNREACHED_TIMEOUT_S, wait_for
+from tests.client.workers.machine_speed import ignore_machine_speed
+from tests.waiting import wait_for
 from z4sql.client import Client, Task, Worker
-from z4sql.client.workers import prefetch_policy
 
 CHILD_NAMESPACE = "automatic.child"
 KILLED_NAMESPACE = "automatic.killed"
-
-
-def ignore_machine_speed(patch: pytest.MonkeyPatch) -> None:
-    """Make all tasks count as short and many, and let them wait for a slot indefinitely.
-
-    One slot then prefetches too, so that a single task can block the worker.
-    """
-    patch.setattr(prefetch_policy, "_MIN_SLOTS", 1)
-    patch.setattr(prefetch_policy, "_MIN_TASKS_PER_S", 0.5 / UNREACHED_TIMEOUT_S)
-    for name in ("_WINDOW_S", "_MAX_RUN_S", "_TARGET_WAIT_S", "_MAX_WAIT_S"):
-        patch.setattr(prefetch_policy, name, UNREACHED_TIMEOUT_S)
-    patch.setattr(prefetch_policy, "_MAX_ROUND_TRIP_S", 1_000 * UNREACHED_TIMEOUT_S)
 
 
 def wait_for_file(task: Task) -> None:

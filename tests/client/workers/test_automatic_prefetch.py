@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from tests.client.workers import prefetching_workers
+from tests.client.workers.machine_speed import ignore_machine_speed
 from tests.client.workers.prefetching_workers import (
     CHILD_NAMESPACE,
     KILLED_NAMESPACE,
     build_process_worker,
-    ignore_machine_speed,
     wait_for_file,
 )
 from tests.client.workers.running import running, state

@@ -157,6 +157,11 @@ def record(path: str, line: Any) -> None:
         file.write(f"{line}\n")
 
 
+@shared_task(name="record_early", ignore_result=True)
+def record_early(path: str, line: Any) -> None:
+    record(path, line)
+
+
 @shared_task(name="block")
 def block(path: str) -> None:
     """Record the start in `path`, and run until that file's directory contains ``continue``."""

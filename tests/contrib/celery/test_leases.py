@@ -1,5 +1,6 @@
 """Tests that a Celery worker extends its leases, and which of its settlements wait for others."""
 
+import threading
 import time
 from contextlib import closing
 from typing import Any
@@ -11,6 +12,7 @@ from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.contrib.celery import leases
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import CELERY_STARTED
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
@@ -75,3 +77,24 @@ def test_only_a_success_with_acks_late_for_which_no_task_waits_lingers(
         held.settle(outcome(lease_token=running[urgent].token))
         wait_for(lambda: read_state(urgent) != "leased", "the urgent settlement is sent")
         assert read_state(lingering) == "done"
+
+
+def test_starts_with_early_acks_stop_lingering_at_the_limit(cluster, monkeypatch) -> None:
+    monkeypatch.setattr(leases, "_LINGER_S", 2 * HANG_TIMEOUT_S)
+    client, namespace, confirmed = cluster.client, uuid4().hex, threading.Event()
+
+    with (
+        closing(Cluster(f"z4://{cluster.address}")) as peer,
+        closing(leases.Leases(peer, 10 * HANG_TIMEOUT_S, confirmed.set)) as held,
+    ):
+        held.max_lingering_starts = 2
+        request = pb.LeaseRequest(namespaces=[namespace], wait_ms=1_000)
+        for unrecorded_count in range(2):
+            client.create(namespace)
+            (delivery,) = wait_for(lambda: peer.call(Rpc.LEASE, request, pb.LeaseResponse).deliveries)
+            assert held.unrecorded_count == unrecorded_count
+            held.start(held.hold(delivery, time.monotonic()), is_last_run=True)
+
+        assert confirmed.wait(HANG_TIMEOUT_S)
+        assert held.unrecorded_count == 0
+        assert [task.progress for task in client.list(namespace, linearizable=True)] == [CELERY_STARTED] * 2

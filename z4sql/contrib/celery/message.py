@@ -144,7 +144,7 @@ class DeliveredMessage(virtual.Message):
     def on_start(self, *, is_acked_early: bool) -> None:
         """Report the start. If Celery acks the task early, the lease lasts until `finish` is called."""
         self._leases.start(self.lease, is_last_run=is_acked_early)
-        self.channel.wake_prefetcher()
+        self.channel.refill()
 
     def on_ack(self) -> None:
         if not self.lease.is_last_run:

@@ -103,9 +103,13 @@ class Leasing:
         finally:
             consumer.leave()
 
+        version = b""
+        if request.report_start:
+            version = pb.LeaseResponse(cluster_version=consumer.cluster_version).SerializeToString()
+
         # Concatenating encoded messages merges their fields.
         revoked = encode_revocations(consumer.take_revocations())
-        return b"".join([deliveries, settled, revoked])
+        return b"".join([deliveries, settled, revoked, version])
 
     def _register_poller(self, request: pb.LeaseRequest, end: StreamEnd) -> Consumer:
         """Register the consumer of one Lease call.

@@ -42,3 +42,17 @@ def test_abandoned_retries_are_sent_once_although_one_is_rejected(cluster) -> No
 
     assert len(list_tasks()) == 3
     assert cluster.client.get("held.a", unique_key="visit").id == holder_id
+
+
+def test_retry_is_not_repeated_if_its_attempt_crashed_after_passing_on_its_key(cluster) -> None:
+    retry = pb.CreateTaskRequest(namespace="crashed.a", unique_key="visit", on_existing="refuse")
+    monitor = held_retries.RetryMonitor()
+
+    with closing(Cluster(f"z4://{cluster.address}/crashed")) as broker:
+        assert held_retries.hold(broker, retry, "first")
+        retry.on_existing = "replace"
+        broker.create_task(retry, "first")
+
+        wait_for(lambda: monitor.check(broker, ["crashed.a"]) or not held_retries.is_held(broker, "first"))
+
+    assert len(list(cluster.client.list("crashed.a", linearizable=True))) == 1

@@ -41,10 +41,13 @@ def send(cluster: Cluster, task: pb.CreateTaskRequest, request_id: str) -> None:
     """Create the task of a held retry, without its unique key if that is taken, and stop holding it."""
     try:
         cluster.create_task(task, request_id)
-    except Conflict:
-        task.unique_key = ""
-        task.on_existing = ""
-        cluster.create_task(task, f"{request_id}-keyless")
+    except Conflict as error:
+        # Only the attempt changes the request, in order to pass on its unique key. The task then exists.
+        is_created = error.reason == "REQUEST_ID_REUSED" and task.on_existing != "replace"
+        if not is_created:
+            task.unique_key = ""
+            task.on_existing = ""
+            cluster.create_task(task, f"{request_id}-keyless")
     discard(cluster, request_id)
 
 

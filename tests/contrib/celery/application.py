@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import billiard
-from celery import VERSION, Celery, group, shared_task
+from celery import VERSION, Celery, Task, group, shared_task
 from celery.backends.cache import CacheBackend
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.result import AsyncResult
@@ -210,6 +210,22 @@ def flaky(self: Any, failures: int, retry_options: dict[str, Any] | None = None,
         self.retry(exc=ConnectionError("the gateway is down"), **{"countdown": 0} | (retry_options or {}))
     info = self.request.delivery_info
     return [self.request.retries, info["routing_key"], bool(info["redelivered"])]
+
+
+class RetryingTask(Task):
+    """A base class that retries outside the task's function."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return super().__call__(*args, **kwargs)
+        except ConnectionError as error:
+            raise self.retry(exc=error, countdown=0) from error
+
+
+@shared_task(name="fail_once", bind=True, base=RetryingTask)
+def fail_once(self: Any) -> None:
+    if not self.request.retries:
+        raise ConnectionError("the gateway is down")
 
 
 @inspect_command()

@@ -46,12 +46,12 @@ def is_late(task: Any, has_failed: Callable[[], bool], *, is_final: bool = True)
     has_ended: bool | None = None
     if is_final and may_be_lost:
         with suppress(AccessDenied, NotFound, *TRANSIENT_ERRORS):
-            has_ended = _has_ended(task.app, delivery, is_final=True)
+            has_ended = _has_ended(task.app, delivery)
 
     # Only the attempt after a redrive may replace a stored failure, so check until z4 responds.
     while has_ended is None and has_failed():
         try:
-            has_ended = _has_ended(task.app, delivery, is_final=is_final)
+            has_ended = _has_ended(task.app, delivery)
         except NotFound:
             has_ended = True
         except AccessDenied:
@@ -66,15 +66,14 @@ def is_late(task: Any, has_failed: Callable[[], bool], *, is_final: bool = True)
     return bool(has_ended)
 
 
-def _has_ended(app: Any, delivery: Delivery, *, is_final: bool) -> bool:
+def _has_ended(app: Any, delivery: Delivery) -> bool:
     cluster = app.connection_for_read().transport.connect_to_cluster()
     with closing(cluster):
         task = cluster.get_task(delivery.namespace, delivery.task_id)
     if task.state not in ("scheduled", "leased"):
         return True
 
-    # A retry ends its own attempt before it stores the state RETRY.
-    endings = ("redriven", "lease_expired", "nacked", "released") if is_final else ("redriven",)
+    endings = ("redriven", "lease_expired", "nacked", "released")
     return any(
         event.kind in endings and event.at.ToMicroseconds() > delivery.leased_at_us for event in task.events
     )

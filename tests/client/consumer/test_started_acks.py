@@ -50,6 +50,15 @@ def test_closing_raises_inside_the_handler_of_an_unrelated_exception(cluster):
                 consumer.close()
 
 
+def test_block_raises_if_a_handler_inside_it_has_closed_the_consumer(cluster):
+    with pytest.raises(Z4Error, match="stale"), cluster.client.consume("inner") as consumer:
+        start_stale_ack(cluster.client, "inner", consumer)
+        try:
+            raise KeyError
+        except KeyError:
+            consumer.close()
+
+
 @pytest.mark.parametrize("closes_explicitly", [False, True])
 def test_failed_ack_does_not_mask_a_propagating_exception(cluster, caplog, closes_explicitly):
     namespace = f"masked{closes_explicitly}"

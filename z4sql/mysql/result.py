@@ -19,6 +19,11 @@ _VIEW_TYPES: Final = frozenset({pa.string_view(), pa.binary_view()})
 _VIEW: Final = np.dtype([("length", np.int32), ("location", "V12")])
 _OFFSET_BYTES: Final = 4
 """The overhead of each value in a column of plain strings, so that both forms have the same size."""
+_SLOW_BYTES_PER_S: Final = 80_000
+_UNNOTICED_FRACTION: Final = 0.25
+"""Linux needs a sixteenth of the buffer to be free, and frees it in pieces of hundreds of kilobytes."""
+_MAX_UNNOTICED_S: Final = 30.0
+"""This suffices for 32 MiB, which is the default limit of a receive buffer on Linux."""
 
 
 def size_bytes(batch: pa.RecordBatch) -> int:
@@ -82,10 +87,16 @@ class BatchStream(Protocol):
 
 
 class StallClock:
-    """Measures how long the server has been waiting for a client to read more of a result."""
+    """Measures how long a client has read none of its result, as far as the server can tell.
+
+    A client's kernel accepts more data only when a part of its full receive buffer has been read. That buffer
+    grows to megabytes while the client is fast, but holds only what was sent. The clock therefore disregards
+    the time that a slow client needs to read a part of the result so far.
+    """
 
     def __init__(self) -> None:
         self._started_s: float | None = None
+        self.sent_bytes = 0
 
     def start(self) -> None:
         self._started_s = time.monotonic()
@@ -94,9 +105,16 @@ class StallClock:
         self._started_s = None
 
     @property
+    def unnoticed_s(self) -> float:
+        """The time for which a slow client may read without any effect on the connection."""
+        return min(self.sent_bytes * _UNNOTICED_FRACTION / _SLOW_BYTES_PER_S, _MAX_UNNOTICED_S)
+
+    @property
     def stalled_s(self) -> float:
-        """The duration of the current wait in seconds, or 0 if the server is not waiting for the client."""
-        return 0.0 if self._started_s is None else time.monotonic() - self._started_s
+        """The part of the current wait that exceeds `unnoticed_s`, or 0 if the server is not waiting."""
+        if self._started_s is None:
+            return 0.0
+        return max(time.monotonic() - self._started_s - self.unnoticed_s, 0.0)
 
 
 @dataclass(slots=True)

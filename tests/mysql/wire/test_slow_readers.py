@@ -28,17 +28,26 @@ READ_BYTES = 8_192
 TOTAL_BYTES = 700_000
 
 
-@pytest.mark.parametrize("statement", ["rows 10000000", f"text{' 1000000' * 12}"], ids=["short", "long"])
+@pytest.mark.parametrize(
+    ("statement", "fast_bytes"),
+    [
+        pytest.param("rows 10000000", 0, id="short"),
+        pytest.param(f"text{' 1000000' * 12}", 0, id="long"),
+        pytest.param(f"text{' 1000000' * 60}", 16_000_000, id="fast at first"),
+    ],
+)
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
 def test_server_notices_progress_before_a_slow_reader_counts_as_stalled(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, statement: str, has_tls: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, statement: str, fast_bytes: int, has_tls: bool
 ) -> None:
     """The test counts the bytes that the client reads during each wait of the server, not the seconds."""
     wait_count = 0
+    unnoticed_s = 0.0
     start = StallClock.start
 
     def count_wait(clock: StallClock) -> None:
-        nonlocal wait_count
+        nonlocal wait_count, unnoticed_s
+        unnoticed_s = clock.unnoticed_s
         wait_count += 1
         start(clock)
 
@@ -59,6 +68,10 @@ def test_server_notices_progress_before_a_slow_reader_counts_as_stalled(
         client = connection._sock
         client.sendall((len(statement) + 1).to_bytes(4, "little") + b"\x03" + statement.encode())
 
+        # Fast reads make the client's kernel enlarge its buffer.
+        while fast_bytes > 0:
+            fast_bytes -= len(client.recv(1 << 20))
+
         unnoticed_bytes = 0
         for _ in range(TOTAL_BYTES // READ_BYTES):
             earlier_count = wait_count
@@ -67,9 +80,19 @@ def test_server_notices_progress_before_a_slow_reader_counts_as_stalled(
 
             # On a busy machine, the server may need any time to use the space that is already free.
             deadline_s = time.monotonic() + HANG_TIMEOUT_S
-            while unnoticed_bytes > BYTES_PER_S * MAX_STALL_S and wait_count == earlier_count:
+            while unnoticed_bytes > BYTES_PER_S * (MAX_STALL_S + unnoticed_s) and wait_count == earlier_count:
                 assert time.monotonic() < deadline_s, f"the server has not noticed {unnoticed_bytes} bytes"
                 time.sleep(0.01)
 
             if wait_count > earlier_count:
                 unnoticed_bytes = 0
+
+
+@pytest.mark.parametrize(("sent_bytes", "stalled_s"), [(0, 40), (320_000, 39), (10**12, 10)])
+def test_reader_that_has_stopped_counts_as_stalled_after_a_bounded_time(monkeypatch, sent_bytes, stalled_s):
+    clock = StallClock()
+    clock.sent_bytes = sent_bytes
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "monotonic", iter([100.0, 140.0]).__next__)
+        clock.start()
+        assert clock.stalled_s == stalled_s

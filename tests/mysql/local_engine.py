@@ -9,17 +9,21 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from dataclasses import replace
+from queue import SimpleQueue
 
 import duckdb
 import pyarrow as pa
 
+from z4sql.mysql import cancellation
 from z4sql.mysql.engine.engine import Engine, RunningQuery
 from z4sql.mysql.engine.interface import Sources, StreamedTable
 from z4sql.mysql.errors import Interrupted
 from z4sql.mysql.lowering.functions.deferred_values import deferred_source
 from z4sql.mysql.lowering.functions.python_code import PythonCode
 from z4sql.mysql.lowering.functions.session import sleep
+from z4sql.mysql.values.warnings import Warnings, collect_warnings, current_warnings
 
 _INTERRUPT_INTERVAL_S = 0.02
 _current = threading.local()
@@ -28,9 +32,8 @@ _current = threading.local()
 class LocalEngine(Engine):
     """An `Engine` that is also a `QueryEngine`, because its queries can be canceled."""
 
-    def run(self, sql: str, sources: Sources, *, has_long_rows: bool = False) -> LocalQuery:
-        running = super().run(sql, sources, has_long_rows=has_long_rows)
-        return LocalQuery(running._cursor, sql, sources, self._memory_limit_mb, running._read_rows)
+    def run(self, sql: str, sources: Sources) -> LocalQuery:
+        return LocalQuery(self._cursor(), sql, sources, self._memory_limit_mb)
 
     def _create_function(self, code: PythonCode, name: str, *, volatile: bool) -> None:
         if code.call is sleep:
@@ -47,10 +50,15 @@ def _sleep_until_canceled(seconds: float | None) -> int:
 
 
 class LocalQuery(RunningQuery):
+    """A query that runs in a thread instead of a process, but only while its reader waits for a batch."""
+
     def __init__(self, *arguments: object) -> None:
         super().__init__(*arguments)
         self._cancelled = threading.Event()
         self._is_reading = False
+        self._thread: threading.Thread | None = None
+        self._is_wanted: SimpleQueue[bool] = SimpleQueue()
+        self._produced: SimpleQueue[pa.RecordBatch | BaseException | None] = SimpleQueue()
         self._source_error: Exception | None = None
         """The error of a scan or of a deferred column, of which DuckDB would report only the text."""
 
@@ -70,20 +78,50 @@ class LocalQuery(RunningQuery):
         if read_values := deferred_source.get(None):
             deferred_source.set(self.record_source_error()(read_values))
 
-        batches = super().batches()
         while True:
             self._is_reading = True
-            _current.cancelled = self._cancelled
             try:
                 if self._cancelled.is_set():
                     raise Interrupted
-                batch = next(batches, None)
+                batch = self._produce_next()
             finally:
                 self._is_reading = False
 
             if batch is None:
                 return
             yield batch
+
+    def _produce_next(self) -> pa.RecordBatch | None:
+        if self._thread is None:
+            arguments = (self._work, current_warnings() or Warnings(), cancellation._current.work)
+            self._thread = threading.Thread(target=copy_context().run, args=arguments, daemon=True)
+            self._thread.start()
+        else:
+            self._is_wanted.put(True)
+
+        item = self._produced.get()
+        if isinstance(item, BaseException):
+            try:
+                raise item
+            finally:
+                del item  # The traceback refers to this frame.
+        return item
+
+    def _work(self, warnings: Warnings, work: cancellation.ThreadWork | None) -> None:
+        _current.cancelled = self._cancelled
+        cancellation._current.work = work
+        try:
+            with collect_warnings(warnings):
+                self.execute(self._hand_over)
+        except BaseException as error:
+            self._produced.put(error)
+        else:
+            self._produced.put(None)
+
+    def _hand_over(self, batch: pa.RecordBatch) -> None:
+        self._produced.put(batch)
+        if not self._is_wanted.get():
+            raise Interrupted
 
     def cancel(self) -> None:
         self._cancelled.set()
@@ -97,6 +135,11 @@ class LocalQuery(RunningQuery):
             threading.Timer(_INTERRUPT_INTERVAL_S, self._interrupt).start()
 
     def close(self) -> None:
+        if self._thread is not None:
+            self._cancelled.set()
+            self._is_wanted.put(False)
+            self._thread.join()
+            self._produced = SimpleQueue()
         super().close()
         # These references are cycles, which would retain the snapshots of unfinished scans.
         self._sources = {}

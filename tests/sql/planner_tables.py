@@ -8,9 +8,9 @@ from functools import cache
 
 from sqlglot import exp
 
+from tests.mysql.local_engine import LocalEngine
 from z4sql.mysql.binder.bind import bind
 from z4sql.mysql.context import StatementContext
-from z4sql.mysql.engine.engine import Engine
 from z4sql.mysql.parser.grammar import parse
 from z4sql.mysql.values.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
 from z4sql.sql.catalog import z4_tables
@@ -89,8 +89,8 @@ def create_evaluator() -> Evaluation:
 
 
 @cache
-def _engine() -> Engine:
-    return Engine()
+def _engine() -> LocalEngine:
+    return LocalEngine()
 
 
 def only(sql: str, **settings: object) -> TablePlan:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -35,8 +35,10 @@ _MAX_LAG_BYTES = 8 << 20
 
 
 @asynccontextmanager
-async def serve(folder: Path, task: NewTask, count: int, result: bytes = b"") -> AsyncIterator[int]:
-    """Yield the port of a SQL process with ``count`` copies of ``task``, which have finished."""
+async def serve(
+    folder: Path, task: NewTask, count: int, result: bytes = b"", others: Sequence[NewTask] = ()
+) -> AsyncIterator[int]:
+    """Yield the port of a SQL process with ``count`` finished copies of ``task``, and with ``others``."""
     async with sql_process(
         folder,
         caches=CacheSizes.of(BUDGET_BYTES),
@@ -44,13 +46,16 @@ async def serve(folder: Path, task: NewTask, count: int, result: bytes = b"") ->
         max_queries=choose_query_slots(BUDGET_BYTES),
         timeout_ms=1000 * int(HANG_TIMEOUT_S),
     ) as (peer, supervisor):
+        for start in range(0, len(others), 1_000):
+            peer.add(list(others[start : start + 1_000]))
+
         command_bytes = _TASKS_PER_COMMAND * (len(task.payload) + len(result))
         for number in range(count // _TASKS_PER_COMMAND):
             add_finished_tasks(peer, [task] * _TASKS_PER_COMMAND, result)
             # A replica that falls too far behind would restart.
             if number % (_MAX_LAG_BYTES // command_bytes) == 0:
                 await count_rows(supervisor.port, f"SELECT id {TASKS} LIMIT 1")
-        assert await count_rows(supervisor.port, f"SELECT id {TASKS}") == count
+        assert await count_rows(supervisor.port, f"SELECT id {TASKS}") == count + len(others)
 
         yield supervisor.port
         assert supervisor.restarts == 0
@@ -114,3 +119,22 @@ async def test_two_exports_of_the_longest_values_complete(
             sql = f"SELECT {columns} {TASKS} {condition}"
             counts = await asyncio.gather(*(count_rows(port, sql, time_zone) for _ in range(2)))
             assert counts == [count] * 2, (condition, time_zone)
+
+
+@pytest.mark.parametrize(
+    ("payload_bytes", "count", "columns"),
+    [
+        pytest.param(MAX_PAYLOAD_BYTES, 210, "id, payload", id="payloads"),
+        pytest.param(0, 3_000, "id, metadata, result", id="results"),
+    ],
+)
+async def test_two_exports_complete_when_short_rows_precede_the_longest_values(
+    tmp_path: Path, payload_bytes: int, count: int, columns: str
+) -> None:
+    short_tasks = [NewTask("n", {"k": "v"}, deliver_at_us=START_US - 1)] * 20_000
+    task = NewTask("n", LONGEST_METADATA, bytes(payload_bytes), START_US)
+    async with serve(tmp_path, task, count, bytes(MAX_RESULT_BYTES), short_tasks) as port:
+        for condition in ("metadata->'$.k' = 'v'", "attempts < 9"):
+            sql = f"SELECT {columns} {TASKS} AND {condition}"
+            counts = await asyncio.gather(*(count_rows(port, sql) for _ in range(2)))
+            assert counts == [len(short_tasks) + count] * 2, condition

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pyarrow as pa
@@ -19,11 +20,10 @@ OVERFLOW = "select 9223372036854770000 + range as n from range({rows})"
 
 
 def run(engine: Engine, sql: str, **sources: object) -> int:
-    query = engine.run(sql, sources)
-    try:
-        return sum(batch.num_rows for batch in query.batches())
-    finally:
-        query.close()
+    batches = []
+    with closing(engine.run(sql, sources)) as query:
+        query.execute(batches.append)
+    return sum(batch.num_rows for batch in batches)
 
 
 @pytest.mark.parametrize(

@@ -12,11 +12,11 @@ from typing import Any
 import pyarrow as pa
 import pymysql
 
+from tests.mysql.local_engine import LocalEngine
 from tests.mysql.reference.reference_server import ReferenceServer
 from tests.sql.corpus import TASKS, generated_rows
 from z4sql.mysql.binder.bind import bind
 from z4sql.mysql.context import Catalog, StatementContext
-from z4sql.mysql.engine.engine import Engine
 from z4sql.mysql.errors import SqlError
 from z4sql.mysql.lowering.statement import Lowered, lower
 from z4sql.mysql.parser.grammar import parse
@@ -80,7 +80,7 @@ def corpus_rows(rows: Sequence[dict[str, Any]]) -> pa.Table:
     )
 
 
-def printed_rows(engine: Engine, table: pa.Table, lowered: Lowered) -> list[Row]:
+def printed_rows(engine: LocalEngine, table: pa.Table, lowered: Lowered) -> list[Row]:
     """Run a query that has been translated for the engine, and return its rows as text.
 
     Every table that the query ``lowered`` reads is replaced with the Arrow table ``table``.
@@ -105,7 +105,7 @@ class Z4Runner:
 
     def __init__(self, rows: Sequence[dict[str, Any]], zone: tzinfo = UTC) -> None:
         self._table: pa.Table = corpus_rows(list(rows))
-        self._engine = Engine()
+        self._engine = LocalEngine()
         self.catalog: Catalog = CorpusCatalog()
         self.context = StatementContext(int(NOW.timestamp()) * 1_000_000, zone)
         self.headers: tuple[ResultColumn, ...] = ()

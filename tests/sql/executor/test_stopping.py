@@ -152,8 +152,8 @@ async def test_kill_takes_effect_just_before_and_after_a_constant_is_evaluated(
 ) -> None:
     """The evaluation is quick, and the test counts it, because a missed kill would leave it running."""
     stage, work, executed, ended = Stage(), getattr(owner, method), [], threading.Event()
-    read, close = LocalQuery._reader, LocalQuery.close
-    monkeypatch.setattr(LocalQuery, "_reader", lambda running: (read(running), executed.append(1))[0])
+    run, close = LocalQuery._run, LocalQuery.close
+    monkeypatch.setattr(LocalQuery, "_run", lambda running: (run(running), executed.append(1)))
     monkeypatch.setattr(LocalQuery, "close", lambda running: (close(running), ended.set()))
     if method == "close":
         monkeypatch.setattr(owner, method, lambda running: (close(running), stage.before(ended.set)()))

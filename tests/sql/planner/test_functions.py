@@ -16,12 +16,12 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from tests.mysql.local_engine import LocalEngine
 from tests.samples import examples
 from tests.sql.planner.time_functions import numbers, texts, times
 from tests.sql.planner_tables import NOW_US, Tables, planned
 from z4sql.mysql.binder.bind import bind
 from z4sql.mysql.context import StatementContext
-from z4sql.mysql.engine.engine import Engine
 from z4sql.mysql.errors import SqlError, Unbounded
 from z4sql.mysql.lowering.statement import lower
 from z4sql.mysql.parser.grammar import parse
@@ -64,8 +64,8 @@ def timestamps() -> list[int]:
 
 
 @cache
-def _engine() -> Engine:
-    return Engine()
+def _engine() -> LocalEngine:
+    return LocalEngine()
 
 
 def evaluate_condition(select: str, at: list[int], zone: tzinfo) -> list[object]:

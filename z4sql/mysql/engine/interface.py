@@ -42,5 +42,5 @@ class EngineQuery(Protocol):
 class QueryEngine(Protocol):
     """Runs lowered queries."""
 
-    def run(self, sql: str, sources: Sources, *, has_long_rows: bool = False) -> EngineQuery:
+    def run(self, sql: str, sources: Sources) -> EngineQuery:
         """Prepare a query without blocking. The arguments are those of `engine.Engine.run`."""

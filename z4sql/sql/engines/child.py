@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -97,7 +97,7 @@ def _create_engine(memory_limit_mb: int) -> Engine:
 
     # The first query imports and initializes parts of Arrow and DuckDB, which forked processes can share.
     with closing(engine.run("select * from one", {"one": pa.table({"one": [1]})})) as first:
-        list(first.batches())
+        first.execute(lambda _: None)
 
     # `duckdb.sqltype` has opened the default connection, which has threads and no restrictions.
     duckdb.default_connection().close()
@@ -151,14 +151,12 @@ class _Query:
             sources[name] = _RemoteTable(self, name, schema)
 
         # The tables and settings of a query belong to its cursor, so closing it hides them from later ones.
-        running = engine.run(self._start.sql, sources, has_long_rows=self._start.has_long_rows)
+        running = engine.run(self._start.sql, sources)
         token = deferred_source.set(self._read_deferred)
         failure = None
         try:
             with closing(running), collect_warnings(self._warnings):
-                for batch in running.batches():
-                    for part in split_batch(batch):
-                        self._channel.send(Result(self._take_warnings()), part)
+                running.execute(self._send_result)
         except SqlError as error:
             failure = Failure(error.message, error.code, error.state)
         deferred_source.reset(token)
@@ -183,16 +181,16 @@ class _Query:
         assert isinstance(response, DeferredValues)
         return response.values
 
+    def _send_result(self, batch: pa.RecordBatch) -> None:
+        with _using_channel():
+            for part in split_batch(batch):
+                self._channel.send(Result(self._take_warnings()), part)
+
     def _call(self, request: Message) -> tuple[Message, pa.Table | None]:
         """Send a request from inside DuckDB, and return the response."""
-        # DuckDB would turn an exception into an error of the query, although the channel is then unusable.
-        with exit_on_error():
-            require(threading.current_thread() is threading.main_thread(), "the channel has no lock")
-            try:
-                self._channel.send(request)
-                return self._channel.receive()
-            except ChannelClosed:
-                os._exit(ExitCode.NORMAL)
+        with _using_channel():
+            self._channel.send(request)
+            return self._channel.receive()
 
     def _take_warnings(self) -> NewWarnings:
         conditions = self._warnings.conditions[self._reported_conditions :]
@@ -200,6 +198,17 @@ class _Query:
         self._reported_conditions += len(conditions)
         self._reported_total += total
         return NewWarnings(conditions, total)
+
+
+@contextmanager
+def _using_channel() -> Iterator[None]:
+    """Exit if the block fails. DuckDB would report an error of the query, but the channel is unusable."""
+    with exit_on_error():
+        require(threading.current_thread() is threading.main_thread(), "the channel has no lock")
+        try:
+            yield
+        except ChannelClosed:
+            os._exit(ExitCode.NORMAL)
 
 
 class _RemoteTable:

@@ -109,9 +109,9 @@ class EnginePool:
         self._monitor = threading.Thread(target=self._run_monitor, name="engine monitor", daemon=True)
         self._monitor.start()
 
-    def run(self, sql: str, sources: Sources, *, has_long_rows: bool = False) -> RemoteQuery:
+    def run(self, sql: str, sources: Sources) -> RemoteQuery:
         """Prepare a query, which gets its process when its batches are first read."""
-        return RemoteQuery(self, sql, sources, has_long_rows=has_long_rows)
+        return RemoteQuery(self, sql, sources)
 
     def close(self) -> None:
         """Interrupt all queries, and wait until every process has exited."""
@@ -265,12 +265,11 @@ class RemoteQuery:
         stop_reason: The error with which the pool has stopped the query, if it has.
     """
 
-    def __init__(self, pool: EnginePool, sql: str, sources: Sources, *, has_long_rows: bool) -> None:
+    def __init__(self, pool: EnginePool, sql: str, sources: Sources) -> None:
         self._pool = pool
         self._sql = sql
         self._tables = {name: source for name, source in sources.items() if isinstance(source, pa.Table)}
         self._streams = {name: source for name, source in sources.items() if name not in self._tables}
-        self._has_long_rows = has_long_rows
         self._scans: dict[int, Iterator[pa.RecordBatch]] = {}
         self.stop_reason: SqlError | None = None
 
@@ -307,7 +306,7 @@ class RemoteQuery:
         """Send the query, and then handle the messages of the engine process until `End`."""
         warnings = current_warnings() or Warnings()
         schemas = {name: replace_views(stream.schema) for name, stream in self._streams.items()}
-        channel.send(Start(self._sql, list(self._tables), schemas, self._has_long_rows, warnings))
+        channel.send(Start(self._sql, list(self._tables), schemas, warnings))
         for table in self._tables.values():
             channel.send(Rows(), table)
 

@@ -14,7 +14,7 @@ from z4sql.mysql.values.types import Kind, ResultColumn, arrow_type
 from z4sql.mysql.values.warnings import Warnings
 
 _SMALL_BYTES: Final = 64 << 10
-_MAX_ENCODED_BYTES: Final = 4 << 20
+_MAX_SLICE_BYTES: Final = 4 << 20
 _VIEW_TYPES: Final = frozenset({pa.string_view(), pa.binary_view()})
 _VIEW: Final = np.dtype([("length", np.int32), ("location", "V12")])
 _OFFSET_BYTES: Final = 4
@@ -40,6 +40,8 @@ def size_bytes(batch: pa.RecordBatch) -> int:
 
 def _measure_column_bytes(column: pa.Array) -> int:
     """Return the size of a column's values, however many other values its buffers hold."""
+    if pa.types.is_dictionary(column.type):
+        return int(column.indices.nbytes)  # Every slice has the whole dictionary.
     if column.type not in _VIEW_TYPES or not len(column):
         return int(column.nbytes)
 
@@ -54,15 +56,16 @@ def _measure_column_bytes(column: pa.Array) -> int:
 
 
 def split_batch(batch: pa.RecordBatch) -> list[pa.RecordBatch]:
-    """Split ``batch`` into slices of about `_MAX_ENCODED_BYTES` bytes.
+    """Split ``batch`` into slices that have at most `_MAX_SLICE_BYTES` bytes, or one row.
 
-    Encoding a batch for the client copies it several times, so smaller slices reduce peak memory usage.
+    Sending rows to an engine process or to a client copies them, and the copies count toward the memory
+    limit. The long rows of a batch may all be in one place, so each slice is measured.
     """
-    if batch.num_rows < 2 or size_bytes(batch) <= _MAX_ENCODED_BYTES:
+    if batch.num_rows < 2 or size_bytes(batch) <= _MAX_SLICE_BYTES:
         return [batch]
 
-    rows_per_slice = max(batch.num_rows * _MAX_ENCODED_BYTES // size_bytes(batch), 1)
-    return [batch.slice(start, rows_per_slice) for start in range(0, batch.num_rows, rows_per_slice)]
+    half = batch.num_rows // 2
+    return split_batch(batch.slice(0, half)) + split_batch(batch.slice(half))
 
 
 def build_batch(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> pa.RecordBatch:

@@ -19,6 +19,7 @@ from z4sql.mysql.engine.interface import Sources
 from z4sql.mysql.errors import Interrupted, SqlError
 from z4sql.mysql.lowering.functions.deferred_values import deferred_source
 from z4sql.mysql.memory import out_of_memory
+from z4sql.mysql.result import split_batch
 from z4sql.mysql.values.warnings import Warnings, current_warnings
 from z4sql.runtime.memory import measure_children_bytes, measure_private_bytes
 from z4sql.sql.engines.channel import (
@@ -32,7 +33,6 @@ from z4sql.sql.engines.channel import (
     Rows,
     Start,
     replace_views,
-    split_views,
 )
 from z4sql.sql.engines.handles import EngineProcess, Template
 from z4sql.sql.engines.lifecycle import ExitCode, describe_exit
@@ -341,5 +341,5 @@ class RemoteQuery:
 
         if request.number not in self._scans:
             batches = self._streams[request.table].read_batches()
-            self._scans[request.number] = chain.from_iterable(map(split_views, batches))
+            self._scans[request.number] = chain.from_iterable(map(split_batch, batches))
         return next(self._scans[request.number], None)

@@ -242,6 +242,23 @@ def test_command_fails_unless_it_allows_stale_data(survivor, command):
     assert survivor.z4t(*words, "--allow-stale").returncode == 0
 
 
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        ("task list mails", "namespace not found: 'mails'. Did you mean 'mail'?"),
+        ("task list shop.*", "no namespace matches 'shop.*'"),
+        ("namespace get mails", "Did you mean 'mail'?"),
+        ("task get sms ID", "not found"),
+        ("schedule get reports", "not found"),
+    ],
+)
+def test_command_that_allows_stale_data_reports_what_that_data_lacks(survivor, command, error):
+    failed = survivor.z4t(*command.replace("ID", survivor.task_id).split(), "--allow-stale")
+
+    assert failed.returncode == 3, failed.stderr
+    assert error in failed.stderr
+
+
 def test_search_for_an_id_names_the_lag_and_the_command_that_works(survivor):
     failed = survivor.z4t("task", "get", survivor.task_id, "--timeout", f"{CATCH_UP_TIMEOUT_S}s")
     assert failed.returncode != 0

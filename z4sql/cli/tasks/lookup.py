@@ -35,15 +35,15 @@ def get_namespace(
     try:
         return client.namespaces.get(name, linearizable=linearizable, allow_stale=allow_stale)
     except NotFound as error:
-        suggestion = _suggest_namespace(client, name) if suggest else ""
+        suggestion = _suggest_namespace(client, name, allow_stale=allow_stale) if suggest else ""
         advice = f"Did you mean {suggestion!r}?" if suggestion else _LIST_ADVICE
         raise NotFound(f"namespace not found: {name!r}. {advice}", reason=error.reason) from None
 
 
-def _suggest_namespace(client: Client, name: str) -> str:
+def _suggest_namespace(client: Client, name: str, *, allow_stale: bool) -> str:
     """Return the namespace or pattern that the user probably meant and may read, or an empty string."""
     try:
-        names = [namespace.name for namespace in list_namespaces(client)]
+        names = [namespace.name for namespace in list_namespaces(client, allow_stale=allow_stale)]
     except Z4Error:
         return ""
 

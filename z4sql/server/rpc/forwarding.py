@@ -478,7 +478,9 @@ class Forwarding:
             watching.cancel()
             call.cancel()
 
-    async def find(self, read: Callable[[], T], context: CallHeaders, *, linearizable: bool = False) -> T:
+    async def find(
+        self, read: Callable[[], T], context: CallHeaders, *, linearizable: bool, allow_stale: bool
+    ) -> T:
         """Call `read` to look up an object in the local replica, and return the result.
 
         The local replica may lack recent writes. If `read` raises NOT_FOUND, this method therefore catches up
@@ -486,7 +488,7 @@ class Forwarding:
 
         Raises:
             CallError: The error from `read`, or UNAVAILABLE if this peer cannot confirm that it is up to
-                date. NOT_FOUND is raised only after catching up.
+                date. NOT_FOUND is raised only after catching up, or after trying to if `allow_stale` is True.
         """
         if not linearizable:
             try:
@@ -495,7 +497,12 @@ class Forwarding:
                 if error.code is not StatusCode.NOT_FOUND:
                     raise
 
-        await self.catch_up(context)
+        if allow_stale:
+            # The other half of the time remains for the response.
+            with suppress(RaftError):
+                await self._host.barrier(time_left_s(context) / 2)
+        else:
+            await self.catch_up(context)
         return read()
 
     async def catch_up(self, context: CallHeaders) -> None:

@@ -74,7 +74,10 @@ class Namespaces:
     async def get(self, request: pb.GetNamespaceRequest, context: Context) -> pb.Namespace:
         name = request.namespace
         settings = await self._forwarding.find(
-            lambda: self._settings(name), context, linearizable=request.linearizable
+            lambda: self._settings(name),
+            context,
+            linearizable=request.linearizable,
+            allow_stale=request.allow_stale,
         )
 
         message = self._message(name, settings)

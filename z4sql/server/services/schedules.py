@@ -109,6 +109,7 @@ class Schedules:
             lambda: self._require_schedule(request.namespace, request.name),
             context,
             linearizable=request.linearizable,
+            allow_stale=request.allow_stale,
         )
         return self._message(found)
 

@@ -368,3 +368,34 @@ def test_failover_fails_no_read_and_a_healed_peer_catches_up(tmp_path):
             waiting = threads.submit(count_tasks)
             set_faults(follower)
             assert waiting.result() == 2
+
+
+def test_peer_that_is_added_again_serves_no_read_from_its_incomplete_replica(tmp_path):
+    """The peer has confirmed its former replica only moments before it gets a new, empty one."""
+    with FaultyCluster(tmp_path) as cluster:
+        cluster.form()
+        leader = cluster.leader()
+        follower, _ = cluster.others(leader)
+        with Client(leader.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+            client.create("mail")
+
+        with grpc.insecure_channel(follower.service_address) as channel, ThreadPoolExecutor() as threads:
+
+            def list_tasks(**fields):
+                request = pb.ListTasksRequest(namespace="mail", **fields).SerializeToString()
+                try:
+                    response = channel.unary_unary(Rpc.LIST_TASKS)(request, timeout=HANG_TIMEOUT_S)
+                except grpc.RpcError:
+                    return None
+                return pb.ListTasksResponse.FromString(response)
+
+            wait_for(lambda: list_tasks(linearizable=True), "the task to arrive")
+            z4t = ("z4t", "-t", leader.service_address, "-id", follower.name)
+            run_cli(*z4t, "remove-peer").check_returncode()
+            wait_for(lambda: list_tasks() is None, "the removal")
+
+            adding = threads.submit(run_cli, *z4t, "-p", follower.peer_address, "add-peer")
+            first_response = wait_for(list_tasks, "a response from the new replica")
+            adding.result().check_returncode()
+
+    assert len(first_response.tasks) == 1

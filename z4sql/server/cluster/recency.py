@@ -45,13 +45,23 @@ class Recency:
         self._interval_s = self._max_lag_s / _PROBES_PER_MAX_LAG
         self._current_at_s = -math.inf
         """The `time.monotonic` time at which the latest successful probe started."""
+        self._current_index = 0
+        """The log index that the replica had to apply for that probe."""
         self._pending_probes = 0
         self._confirmed = asyncio.Event()
 
     @property
     def recent_until_s(self) -> float:
         """The `time.monotonic` time until which the replica's present state counts as recent."""
-        return self._current_at_s + self._max_lag_s
+        return self._confirmed_at_s + self._max_lag_s
+
+    @property
+    def _confirmed_at_s(self) -> float:
+        """The time at which the replica's present state was last known to be current."""
+        # A peer that is removed and added again starts with an empty replica, which no probe has confirmed.
+        if self._state.applied_index() < self._current_index:
+            return -math.inf
+        return self._current_at_s
 
     @property
     def is_recent(self) -> bool:
@@ -61,12 +71,13 @@ class Recency:
     def lag_ms(self) -> int:
         """How far the replica may be behind the cluster, or 0 while the probes succeed as usual.
 
-        If no probe has succeeded since startup, this is the age of the replica's newest write.
+        If no probe has confirmed this replica, this is the age of the replica's newest write.
         """
-        if self._current_at_s == -math.inf:
+        confirmed_at_s = self._confirmed_at_s
+        if confirmed_at_s == -math.inf:
             return self._measure_write_age_us() // 1000
 
-        lag_s = time.monotonic() - self._current_at_s
+        lag_s = time.monotonic() - confirmed_at_s
         return round(lag_s * 1000) if lag_s > 2 * self._interval_s else 0
 
     def describe_lag(self) -> str:
@@ -123,8 +134,9 @@ class Recency:
 
     def _on_probe_done(self, started_s: float, result: Index | RaftError) -> None:
         self._pending_probes -= 1
-        if not isinstance(result, RaftError):
-            self._current_at_s = max(self._current_at_s, started_s)
+        if not isinstance(result, RaftError) and started_s >= self._current_at_s:
+            self._current_at_s = started_s
+            self._current_index = result
             self._confirmed.set()
 
     def _measure_write_age_us(self) -> int:

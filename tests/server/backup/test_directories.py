@@ -164,6 +164,9 @@ def test_command_can_be_repeated_or_undone_after_any_interruption(
             assert is_unchanged or has_result()
         else:
             blocked_count += 1
+            files = count_all_files(data)
+            assert "has not finished" in run_z4(data, "recover", "--peer-id", "peer1").stderr
+            assert count_all_files(data) == files
 
         shutil.rmtree(abandoned, ignore_errors=True)
         shutil.copytree(data, abandoned)
@@ -176,6 +179,18 @@ def test_command_can_be_repeated_or_undone_after_any_interruption(
         assert command == "undo" or read_files(data, "before-test") == original
 
     assert has_result() and blocked_count > 10
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_recovery_of_a_peer_that_was_reset_names_the_command_that_undoes_it(data, has_started):
+    run_z4(data, "reset", "--keep-as", "before-test").check_returncode()
+    if has_started:
+        RocksLogStore(data / "peer").close()
+
+    refused = run_z4(data, "recover", "--peer-id", "peer1")
+
+    assert refused.returncode == 1
+    assert "`z4 reset --undo before-test`" in refused.stderr
 
 
 def test_each_command_keeps_the_data_that_it_replaces(stopped, data):

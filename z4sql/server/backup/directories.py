@@ -99,13 +99,28 @@ class DataDirectories:
         """Return True if either directory has a peer's files at the top."""
         return any(part.list_files() for part in self._parts)
 
+    def has_state(self) -> bool:
+        """Return True if the state directory has the state of a replica at the top."""
+        return any(self.state_dir.glob(_STATES))
+
     def are_swapped(self) -> bool:
         """Return True if only the log directory has states."""
-        return any(self.log_dir.glob(_STATES)) and not any(self.state_dir.glob(_STATES))
+        return any(self.log_dir.glob(_STATES)) and not self.has_state()
 
     def is_unfinished(self) -> bool:
         """Return True if a command has started to move the data, and has not finished."""
         return os.path.exists(self._marker)
+
+    def describe_interruption(self) -> str:
+        """Return why an interrupted command prevents opening the data, or an empty string."""
+        if (self.state_dir / STAGING_DIRECTORY).exists():
+            return f"a restore into {self.state_dir} was interrupted. Run `z4 restore` again, with --replace"
+        if self.is_unfinished():
+            return (
+                f"a command that moves the data in {self.state_dir} has not finished. No data was deleted. "
+                "Repeat that `z4 restore --replace` or `z4 reset`"
+            )
+        return ""
 
     def was_reset(self) -> bool:
         """Return True if either directory holds data that was set aside."""

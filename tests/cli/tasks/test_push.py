@@ -140,6 +140,9 @@ def test_push_signs_each_task_and_settles_it_by_the_http_response(
                 hooks.shutdown()
         pushing.send_signal(signal.SIGTERM)
         assert pushing.wait(HANG_TIMEOUT_S) == 0
+
+        logged = pushing.stderr.read()
+        assert "HTTP 410: no such customer" in logged and "Traceback" not in logged
     finally:
         pushing.kill()
         pushing.communicate()

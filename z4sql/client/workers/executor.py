@@ -279,6 +279,11 @@ class Executor:
 
         fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
         context = self._innermost_context or copy_context()
+        if isinstance(error, Dead) and not self.state.stores_traceback:
+            # The handler reports the failure of another program, which its own frames do not explain.
+            context.run(log.error, "handler_failed task=%s: %s", task.id, shown, extra=fields)
+            return
+
         details = (type(shown), shown, skip_worker_frames(shown.__traceback__))
         context.run(log.error, "handler_failed task=%s", task.id, exc_info=details, extra=fields)
 

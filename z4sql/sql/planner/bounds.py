@@ -93,6 +93,12 @@ class Region:
         return Region(named, union_intervals(self.others, other.others))
 
     def __and__(self, other: Region) -> Region:
+        # Most conditions restrict nothing, and a region can have thousands of namespaces.
+        if other == EVERYWHERE:
+            return self
+        if self == EVERYWHERE:
+            return other
+
         named = {name: intersect(self.of(name), other.of(name)) for name in self._names(other)}
         return Region(named, intersect(self.others, other.others))
 

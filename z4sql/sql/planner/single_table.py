@@ -83,7 +83,9 @@ class SingleTableQuery:
         namespaces = {time_range.namespace for time_range in scan.ranges}
         if self._key_order is not None and len(namespaces) == 1 and scan.ids is None:
             scan = replace(scan, batch_rows=self._first_batch_rows, descending=self._key_order.descending)
-            return Plan({name: scan}, sorted=True, sorted_by_id=self._key_order.includes_id)
+            first = self._top_n if scan.exact else None
+            includes_id = self._key_order.includes_id
+            return Plan({name: scan}, sorted=True, sorted_by_id=includes_id, unsorted_first=first)
 
         # ORDER BY namespace LIMIT n: the ranges need sorting, because keys put shorter names first.
         if self._is_namespace_order and scan.ids is None:

@@ -91,6 +91,11 @@ class CounterTable:
         return counts
 
 
+def decode_total(value: bytes | None) -> int:
+    """Decode a stored counter value into the number of tasks in all states. None decodes to 0."""
+    return sum(_VALUE.unpack(value)) if value else 0
+
+
 def decoded_counts(value: bytes | None) -> Mapping[State, int]:
     """Decode a stored counter value into task counts by state. None decodes to all zeros."""
     counts = _VALUE.unpack(value) if value else (0,) * len(_STATES)

@@ -17,11 +17,13 @@ from raftcore import Store, StoreView
 from z4sql.sql.planner.requests import TimeRange
 from z4sql.sql.scan.cache.column_cache import SegmentCache
 from z4sql.tasks.formats.keys import COUNTER, namespace_prefix
-from z4sql.tasks.tables.counters import decoded_counts
+from z4sql.tasks.tables.counters import decode_total
 
 T = TypeVar("T")
 
 MAX_OPEN_RANGES: Final = 64
+_MAX_SMALL_TASKS: Final = 32
+"""The number of tasks that take about as long to read as it takes to open a range in the column cache."""
 
 
 def open_ranges(
@@ -60,12 +62,26 @@ def open_ranges(
     return iterate()
 
 
+def find_small_namespaces(store: Store, ranges: Sequence[TimeRange]) -> set[str]:
+    """Return the namespaces that have too few tasks to be worth opening, if a scan has many ranges."""
+    if len(ranges) <= MAX_OPEN_RANGES:
+        return set()
+
+    sizes = _count_tasks(store, ranges)
+    return {one.namespace for one, size in zip(ranges, sizes, strict=True) if size <= _MAX_SMALL_TASKS}
+
+
 def _choose_largest(store: Store, ranges: Sequence[TimeRange]) -> Sequence[int]:
     """Return the positions of the `MAX_OPEN_RANGES` ranges whose namespaces have the most tasks."""
     positions = range(len(ranges))
     if len(ranges) <= MAX_OPEN_RANGES:
         return positions
 
-    counters = store.get_many([COUNTER + namespace_prefix(one.namespace.encode()) for one in ranges])
-    sizes = [sum(decoded_counts(counter).values()) for counter in counters]
+    sizes = _count_tasks(store, ranges)
     return nlargest(MAX_OPEN_RANGES, positions, key=sizes.__getitem__)
+
+
+def _count_tasks(store: Store, ranges: Sequence[TimeRange]) -> list[int]:
+    """Return the number of tasks in the namespace of each range."""
+    counters = store.get_many([COUNTER + namespace_prefix(one.namespace.encode()) for one in ranges])
+    return list(map(decode_total, counters))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 from itertools import chain, islice
@@ -49,6 +50,12 @@ class TableRequest:
     wall_us: int
     patterns: Sequence[str] = (WILDCARD,)
     kinds: frozenset[str] | None = None
+
+
+def read_namespace_names(store: Store) -> pa.Table:
+    """Return the column ``name`` of `read_namespaces`."""
+    names = TaskReader(store).namespace_names("", sys.maxsize)
+    return pa.table({"name": pa.array(names, pa.string())})
 
 
 def read_namespaces(request: TableRequest) -> tuple[pa.Table, bool]:

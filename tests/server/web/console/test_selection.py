@@ -394,7 +394,7 @@ def test_bulk_actions_change_exactly_the_counted_tasks(shop: Shop, console: Cons
     select_all(page, "#/tasks?q=*kim@*&ns=tenant.2*")
     press(page, "Purge")
     expected = shop.select(lambda task: to(KIM)(task) or to(JOAKIM)(task), in_namespace("tenant.2"))
-    values = Counter(shop.tasks[one].metadata.get("to", KIM).lower() for one in expected)
+    values = Counter(shop.tasks[one].metadata.get("to", KIM) for one in expected)
     confirm(page, shop, "Purge", expected, values)
 
     # A restricted user changes only the tasks of the permitted namespaces.
@@ -417,13 +417,17 @@ def test_dialog_lists_the_ten_most_common_values_and_counts_the_rest(
     expect(page.locator("dialog tbody tr")).to_have_text([*listed, "3 other values6"])
 
 
-def test_dialog_lists_the_stored_spellings_of_plain_text(shop: Shop, console: ConsoleBrowser) -> None:
+def test_dialog_lists_the_stored_spellings(shop: Shop, console: ConsoleBrowser) -> None:
     shop.create("spellings", ["Οδός"] * 4, DAY)
     shop.create("spellings", ["other"] * 3, DAY, payload='{"to": ["οδός", "Οδος"]}'.encode())
     shop.create("spellings", ["other"] * 2, DAY, limit_key="οΔός")
     shop.client.create("spellings", payload='"ΟΔός"'.encode())
     shop.env.count("TRUE", "spellings")
     page = console.open("#/keys")
+    select_all(page, "#/tasks?q=*δΌς")
+    press(page, "Cancel")
+    expect(page.locator("dialog tbody tr")).to_have_text(["Οδός4", "οδός3", "ΟΔός1"])
+
     select_all(page, "#/tasks?q=οδΌς")
     press(page, "Cancel")
     expect(page.locator("dialog tbody tr")).to_have_text(["Οδός4", "οδός3", "οΔός2", "ΟΔός1"])

@@ -51,6 +51,14 @@ function compare(column, { text, isExact, isPartial, pattern }) {
   return `(${candidate} AND LOWER(${column}) = LOWER(${literal(text)}) COLLATE utf8mb4_0900_bin)`;
 }
 
+// Return a term's `matched` and `listMatches` for the values in `keywords` and `columns` that satisfy `matches`. The
+// column `keywords` is in lowercase, so the stored spellings come from its sources.
+function storedSpellings(columns, matches) {
+  const matched = `JSON_ARRAY(${["metadata->'$.*'", "argument_values", ...columns].join(", ")})`;
+  const isMatch = (stored) => stored !== null && matches(stored);
+  return { matched, listMatches: (candidates) => JSON.parse(candidates).flat().filter(isMatch) };
+}
+
 // Match a part of an argument or a metadata value. The column `keywords` has both, in lowercase.
 function matchPart({ text, before, after, pattern, words }) {
   // LIKE on the array's text is fast, but can also match its punctuation or an escape sequence. JSON_SEARCH decides.
@@ -58,11 +66,10 @@ function matchPart({ text, before, after, pattern, words }) {
   const candidate = `keywords LIKE LOWER(${literal(`%${escapeLike(fragment)}%`)})`;
   const where = `IF(${candidate}, JSON_SEARCH(keywords, 'one', LOWER(${literal(pattern)})) IS NOT NULL, FALSE)`;
 
-  const lower = text.toLowerCase();
-  const matches = (value) =>
-    before && after ? value.includes(lower) : value[after ? "startsWith" : "endsWith"](lower);
-  const listMatches = (keywords) => JSON.parse(keywords).filter(matches);
-  return { words: `an argument or a metadata value ${words}`, where, matched: "keywords", listMatches };
+  const lower = foldCase(text);
+  const matches = (stored) =>
+    before && after ? foldCase(stored).includes(lower) : foldCase(stored)[after ? "startsWith" : "endsWith"](lower);
+  return { words: `an argument or a metadata value ${words}`, where, ...storedSpellings([], matches) };
 }
 
 // The search index must support every alternative here, or the server would read all tasks.
@@ -74,13 +81,10 @@ function matchWhole(value) {
   const alternatives = [inValues, ...NAME_COLUMNS.map((column) => compare(column, value))];
   const where = `(${alternatives.join("\n    OR ")})`;
 
-  // The column `keywords` is in lowercase, so the stored spellings come from its sources.
-  const matched = `JSON_ARRAY(metadata->'$.*', argument_values, ${NAME_COLUMNS.join(", ")})`;
   const normalize = value.isExact ? String : foldCase;
   const wanted = normalize(value.text);
-  const matches = (stored) => stored !== null && normalize(stored) === wanted;
-  const listMatches = (candidates) => JSON.parse(candidates).flat().filter(matches);
-  return { words: `a value ${value.words}`, where, matched, listMatches };
+  const matches = (stored) => normalize(stored) === wanted;
+  return { words: `a value ${value.words}`, where, ...storedSpellings(NAME_COLUMNS, matches) };
 }
 
 /**

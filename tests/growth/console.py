@@ -42,6 +42,15 @@ def load_page(z4: CountedCluster, route: str, browser: Browser) -> None:
         assert page.evaluate("problems") == []
 
 
+def load_all_tasks(z4: CountedCluster, browser: Browser) -> None:
+    """Load the list of all tasks, after filling its first page.
+
+    Otherwise the page would end among the unrelated dead tasks, whose equal due times make it read them all.
+    """
+    z4.create(51, z4.choose_name(), deliver_at=None)
+    load_page(z4, "tasks", browser)
+
+
 def load_overview(z4: CountedCluster) -> None:
     """Request the overview, which the peer computes, with its charts and alerts."""
     z4.query("SELECT COUNT(*) FROM namespaces")

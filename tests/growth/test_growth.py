@@ -7,8 +7,9 @@ Run pytest with ``-rP`` to see them.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import pytest
@@ -37,6 +38,8 @@ class Row:
         growth: The factor by which the work of each part may grow.
         scans: The kinds of rows that the operation must read although they are unrelated.
         listed_as: The entry of ``limits.md`` that gives the reason for `scans`.
+        max_rows: The limit on the rows that are read in the large cluster. A page that aggregates few tasks
+            unasked reads all of the small cluster, so its growth alone would prove nothing.
     """
 
     run: Callable[..., None]
@@ -44,6 +47,7 @@ class Row:
     growth: float = CONSTANT
     scans: Sequence[str] = ()
     listed_as: str = ""
+    max_rows: float = math.inf
 
 
 def page(route: str, scans: Sequence[str] = (), listed_as: str = "") -> Row:
@@ -112,14 +116,16 @@ TABLE = {
     "many_schedules": Row(bulk_calls.list_schedules, [Rpc.LIST_SCHEDULES], LINEAR),
     # The console. The rows whose names start with "page" need a browser.
     "overview": Row(console.load_overview, scans=["failures"], listed_as=FAILURE_PAGES),
-    "page_tasks": page("tasks?from=-4h&to=%2B1h"),
-    "page_all_tasks": page("tasks", ["tasks", "failures"], "The console's counts and charts"),
+    "page_tasks": Row(console.load_all_tasks, max_rows=500),
+    "page_recent_tasks": page("tasks?from=-4h&to=%2B1h"),
+    "page_later_tasks": replace(page("tasks?before=9999-01-01~z"), max_rows=500),
     "page_search": page("tasks?q={customer}", ["tasks", "failures"], "The console's search for plain text"),
     "page_search_by_key": page("tasks?q=customer:{customer}"),
     "page_task": page("tasks/{namespace}/{id}"),
     "page_errors": page("errors", ["failures"], FAILURE_PAGES),
     "page_error": page("errors/{error}", ["tasks", "failures"], STATISTICS),
-    "page_namespaces": page("namespaces", ["tasks", "failures"], STATISTICS),
+    "page_names": page("namespaces?sort=failure_rate", ["tasks", "failures"], STATISTICS),
+    "page_namespaces": replace(page("namespaces"), max_rows=SPARE_ROWS),
     "page_workers": page("workers"),
     "page_namespace": page("namespaces/{namespace}", ["failures", "groups", "history"], FAILURE_PAGES),
     "page_schedules": page("schedules"),
@@ -176,6 +182,7 @@ def test_work_grows_only_with_the_tasks_that_an_operation_touches(
             if large.rows.pop(kind, 0) > small.rows.pop(kind, 0) + SPARE_ROWS:
                 scanned.add(kind)
         assert large.rows.total() <= row.growth * small.rows.total() + SPARE_ROWS
+        assert large.rows.total() <= row.max_rows
         assert (
             large.calls.total() <= (LINEAR if row.scans else row.growth) * small.calls.total() + SPARE_CALLS
         )

@@ -347,26 +347,32 @@ MEASURE_VIEW_JS = """async (address) => {
   main.replaceChildren();
   const shown = new Promise((resolve) => {
     const isThere = () => main.querySelector("h1") && !main.hasAttribute("aria-busy");
-    const watching = new MutationObserver(() => isThere() && resolve(performance.now()));
+    const watching = new MutationObserver(() => isThere() && resolve());
     watching.observe(main, { childList: true, attributes: true, subtree: true });
   });
   // A request can depend only on responses that the page has seen. The network's timestamps would make
   // parallel requests look sequential if the browser is preempted while it sends them.
-  const send = window.fetch, rounds = [];
+  const send = window.fetch, rounds = [], requests = [];
   window.fetch = async (url, options) => {
-    const round = 1 + Math.max(0, ...rounds), response = await send(url, options);
+    const round = 1 + Math.max(0, ...rounds), request = send(url, options);
+    requests.push(request);
+    const response = await request;
     // The leader is polled independently of the view.
     if (!/GetClusterInfo/.test(url)) rounds.push(round);
     return response;
   };
   location.hash = address;
-  const end = await shown;
+  await shown;
   window.fetch = send;
-  return [Math.max(0, ...rounds), rounds.length, end - begun];
+  const roundsUntilShown = Math.max(0, ...rounds);
+  // The sections that load later need CPU time too.
+  await Promise.allSettled(requests);
+  return [roundsUntilShown, requests.length, performance.now() - begun];
 }"""
 """JavaScript that opens a console view and measures how it loads.
 
-It returns the number of sequential round trips, the number of requests and the elapsed milliseconds.
+It returns the number of sequential round trips before the view is shown, the number of requests, and the
+milliseconds until all of them have finished.
 """
 MAX_VIEW_CPU_S = 0.5
 

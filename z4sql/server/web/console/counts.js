@@ -1,10 +1,15 @@
 // Counts and charts a selection. A displayed number is a link to the selection that it counts.
 
+import { queryRows } from "./api.js";
 import { barsFromRows, chooseStep_s, taskHistogram } from "./charts.js";
 import { countCell, h } from "./dom.js";
-import { STATES } from "./selection.js";
+import { STATES, matchNamespaces } from "./selection.js";
 import { formatCount, parseTimestamp, plural } from "./times.js";
 
+// A view of whole namespaces aggregates more tasks than this only if the user asks for it.
+export const MAX_UNASKED_TASKS = 10_000;
+// The states whose tasks the table `namespaces` counts.
+export const STORED_STATES = ["scheduled", "leased", "done", "dead", "expired", "canceled"];
 const MAX_BARS = 72;
 // A chart omits distant future tasks if they are at most this share of all tasks.
 const MAX_UNCHARTED_SHARE = 0.2;
@@ -13,7 +18,36 @@ const MIN_CHART_MARGIN_MS = 30_000;
 export const countLink = (n, selection, kind) =>
   Number(n) ? h("a", { href: selection.href, class: kind, "data-count": true }, formatCount(n)) : countCell(0);
 
-// Count the selected tasks as `total`, and chart them. `byState` has the counts that each other state would select.
+export const sumStates = (byState) => STORED_STATES.reduce((sum, name) => sum + byState[name], 0);
+
+// Return the number of tasks in each of `STORED_STATES` in the namespaces of a selection. This reads no task.
+export async function fetchStoredCounts({ namespaces }) {
+  const sums = STORED_STATES.map((state) => `COALESCE(SUM(tasks_${state}), 0) AS ${state}`);
+  const [byState] = await queryRows(
+    `SELECT ${sums.join(", ")} FROM namespaces WHERE ${matchNamespaces("name", namespaces)}`,
+  );
+  return byState;
+}
+
+// Return the result of `fetchCounts` for whole namespaces, from their `stored` counts. Overdue and failing tasks are
+// counted only while they are selected, and `charted` selects only the tasks around now.
+export async function deriveCounts(selection, stored) {
+  const byState = { ...stored, all: sumStates(stored) };
+  if (!stored.scheduled) Object.assign(byState, { overdue: 0, failing: 0 });
+
+  const selected = selection.params.state ?? "all";
+  if (!(selected in byState)) {
+    const [{ n }] = await selection.select("COUNT(*) AS n");
+    byState[selected] = n;
+  }
+
+  // Overdue tasks have no index, and both their list and their count have already needed a scan.
+  const charted = selected === "overdue" ? null : selection.with({ from: "-4h", to: "+1h" });
+  return { total: byState[selected], byState, charted, from: charted?.from, to: charted?.to };
+}
+
+// Count the selected tasks as `total`. `byState` has the counts that each other state would select. A chart should show
+// the tasks of `charted` between `from` and `to`.
 export async function fetchCounts(selection, options) {
   const { inStates } = selection;
   const [{ total, future, first, last, ...byState }] = await selection
@@ -28,7 +62,7 @@ export async function fetchCounts(selection, options) {
       "",
       options,
     );
-  if (!total) return { total: 0, byState, chart: null, uncharted: 0, step_s: 0 };
+  if (!total) return { total: 0, byState, charted: null, from: 0, to: 0 };
 
   // The chart spans the tasks, unless a few of them are so far ahead that the others would share a few bars.
   const now = Date.now();
@@ -36,14 +70,17 @@ export async function fetchCounts(selection, options) {
   const omitsFuture = future <= MAX_UNCHARTED_SHARE * total && end - now > 10 * Math.abs(now - start);
   const chartedEnd = omitsFuture ? now : end;
   const margin_ms = Math.max(MIN_CHART_MARGIN_MS, (chartedEnd - start) / 20);
-  const [from, to] = [start - margin_ms, chartedEnd + margin_ms];
-  const step_s = chooseStep_s(from, to, MAX_BARS);
+  return { total, byState, charted: selection, from: start - margin_ms, to: chartedEnd + margin_ms };
+}
 
+// Load the chart for a result of `fetchCounts` that has `charted`.
+export async function fetchChart({ charted, from, to }, options) {
+  const step_s = chooseStep_s(from, to, MAX_BARS);
   const columns = `UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n`;
-  const rows = await selection.select(columns, "GROUP BY slot, state, tried", options);
+  const rows = await charted.select(columns, "GROUP BY slot, state, tried", options);
   const chart = barsFromRows(rows, from, to, step_s);
   const uncharted = rows.filter(({ slot }) => slot * step_s * 1000 >= chart.to).reduce((sum, { n }) => sum + n, 0);
-  return { total, byState, chart, uncharted, step_s };
+  return { charted, chart, uncharted, step_s };
 }
 
 // Return a chart's `onSelect`, which narrows a selection to a time range. A bar can extend beyond the selection.
@@ -53,7 +90,7 @@ export const openRange = (selection) => (start, end) => {
   location.hash = selection.between(from, to).href;
 };
 
-export const countsChart = (selection, { chart, uncharted }, height) => [
-  chart && taskHistogram(chart, { height, onSelect: openRange(selection) }),
+export const countsChart = ({ charted, chart, uncharted }, height) => [
+  taskHistogram(chart, { height, onSelect: openRange(charted) }),
   uncharted > 0 && h("p", { class: "count-timeout" }, `The chart omits ${plural(uncharted, "later task")}.`),
 ];

@@ -41,7 +41,7 @@ async function fetchExplanations(id, selected) {
   SELECT namespace AS name, at, task_id <=> ? OR detail LIKE ? AS is_listed FROM changes
   WHERE kind IN ('deleted', 'purged', 'removed_by_retention', 'namespace_deleted')
   UNION ALL SELECT name, NULL, 0 FROM namespaces
-) AS candidates WHERE ${matchNamespaces("name", selected.length ? selected : ["*"])} GROUP BY name ORDER BY MAX(is_listed) DESC, MAX(at) DESC LIMIT ${MAX_NAMESPACES}`,
+) AS candidates WHERE ${matchNamespaces("name", selected)} GROUP BY name ORDER BY MAX(is_listed) DESC, MAX(at) DESC LIMIT ${MAX_NAMESPACES}`,
     [id, `%${id}%`],
     options,
   );

@@ -3,7 +3,7 @@
 import { QUERY_TIMEOUT, call, describeShown, isSqlDown, placeholders, queryRows } from "./api.js";
 import { changesPanel } from "./changes.js";
 import { legend } from "./charts.js";
-import { countLink, countsChart, fetchCounts } from "./counts.js";
+import { countLink, countsChart, fetchChart, fetchCounts, fetchStoredCounts } from "./counts.js";
 import {
   actionButton,
   countCell,
@@ -21,7 +21,7 @@ import {
 } from "./dom.js";
 import { toErrors, toNamespaces } from "./links.js";
 import { schedulesPanel } from "./schedules.js";
-import { TaskSelection, matchNamespaces } from "./selection.js";
+import { TaskSelection } from "./selection.js";
 import { editKeyLimits, editSettings, setPaused } from "./settings.js";
 import { TASK_COLUMNS, taskTable } from "./task_table.js";
 import { quote } from "./terms.js";
@@ -147,21 +147,21 @@ const unavailable = (error) =>
     error.code === QUERY_TIMEOUT ? "The query timed out. Retrying automatically." : error.message,
   );
 
-// Render the number of tasks in each state. `counts` is undefined if SQL is unavailable.
+// Render the number of tasks in each state. `counts` is an error if SQL is unavailable.
 function countsPanel(selection, counts) {
   const items = Object.entries(COUNTED_STATES).map(([state, title]) => {
-    const value = counts ? countLink(counts[state], selection.with({ state })) : "–";
-    return statistic(title, value, "", state === "dead" && counts?.dead > 0);
+    const value = counts instanceof Error ? "–" : countLink(counts[state], selection.with({ state }));
+    return statistic(title, value, "", state === "dead" && counts.dead > 0);
   });
   return h("dl", { class: "panel stats" }, items);
 }
 
-// `counts` is the result of `fetchCounts`, or its error.
-function chartPanel(selection, counts) {
+// `bars` is the result of `fetchChart`, its error, or null if there are no tasks.
+function chartPanel(bars) {
   const heading = ["Delivered and due", legend()];
-  if (counts instanceof Error) return panel(heading, "", unavailable(counts));
-  if (!counts.total) return panel(heading, "", placeholder("No task is due within 6 hours of now."));
-  return panel(heading, `tasks per ${formatDuration(counts.step_s * 1000)}`, countsChart(selection, counts));
+  if (bars instanceof Error) return panel(heading, "", unavailable(bars));
+  if (!bars) return panel(heading, "", placeholder("No task is due within 6 hours of now."));
+  return panel(heading, `tasks per ${formatDuration(bars.step_s * 1000)}`, countsChart(bars));
 }
 
 function describeArchiveProgress({ archivedUntil }) {
@@ -219,21 +219,18 @@ export async function namespaceView({ names: [name] }, context) {
   const { hasRole, runAction } = context;
   const selection = TaskSelection.inNamespace(name);
   const aroundNow = selection.with({ from: "-6h", to: "+6h" });
-  const sums = Object.keys(COUNTED_STATES).map((state) => `SUM(tasks_${state}) AS ${state}`);
 
-  // The counts are read with `{ 0: ... }`, because an error cannot be unpacked like an array.
-  const [settings, { 0: counts }, charted, subscriptions, latest, schedulePage, lanes, batches, quotaPage] =
-    await Promise.all([
-      call("Admin/GetNamespace", { namespace: name }),
-      orUnavailable(queryRows(`SELECT ${sums.join(", ")} FROM namespaces WHERE ${matchNamespaces("name", [name])}`)),
-      orUnavailable(fetchCounts(aroundNow)),
-      fetchSubscriptions(name),
-      orUnavailable(fetchRecentErrors(selection)),
-      call("Schedules/ListSchedules", { namespace: name }),
-      orUnavailable(queryRows(LANES_QUERY, [name])),
-      orUnavailable(fetchBatches(name)),
-      call("Admin/ListQuotas", { namespace: name }),
-    ]);
+  const [settings, counts, bars, subscriptions, latest, schedulePage, lanes, batches, quotaPage] = await Promise.all([
+    call("Admin/GetNamespace", { namespace: name }),
+    orUnavailable(fetchStoredCounts(selection)),
+    orUnavailable(fetchCounts(aroundNow).then((around) => around.charted && fetchChart(around))),
+    fetchSubscriptions(name),
+    orUnavailable(fetchRecentErrors(selection)),
+    call("Schedules/ListSchedules", { namespace: name }),
+    orUnavailable(queryRows(LANES_QUERY, [name])),
+    orUnavailable(fetchBatches(name)),
+    call("Admin/ListQuotas", { namespace: name }),
+  ]);
 
   const pausedUntil = parseTimestamp(settings.pausedUntil);
   const isPaused = settings.paused && !(pausedUntil && pausedUntil <= Date.now());
@@ -250,14 +247,14 @@ export async function namespaceView({ names: [name] }, context) {
           settings.maxConcurrency === 0 && pausedTag("paused by concurrency limit"),
         ],
         hasRole("operate") && actionButton(isPaused ? "Resume" : "Pause", () => setPaused(name, !isPaused, runAction)),
-        link("Run times", toNamespaces({ name: name.replace(/\*$/, "") }), "button optional"),
+        link("Run times", toNamespaces({ name: name.replace(/\*$/, ""), sort: "median_ms" }), "button optional"),
         link("View tasks", selection.href, "button"),
       ),
       countsPanel(selection, counts),
       h(
         "div",
         { class: "stack spaced" },
-        chartPanel(aroundNow, charted),
+        chartPanel(bars),
         schedulePage.schedules.length > 0 && schedulesPanel(schedulePage, context),
       ),
       h(

@@ -1,7 +1,7 @@
 // The Namespaces view, with the counts, failure rate and run times of each namespace and of its task names.
 
 import { fetchOverview, literal, queryRows, recentHours } from "./api.js";
-import { countLink } from "./counts.js";
+import { MAX_UNASKED_TASKS, STORED_STATES, countLink, sumStates } from "./counts.js";
 import { deferred } from "./deferred.js";
 import {
   alertBadge,
@@ -116,7 +116,7 @@ export async function namespaceListView({ query }) {
   const hasAlert = `name IN (${["", ...withAlerts].map(literal).join(", ")})`;
   const [results, connected] = await Promise.all([
     queryRows(
-      `SELECT name, paused AS is_paused, max_concurrency, ${COUNTED_STATES.map((state) => `tasks_${state} AS ${state}`).join(", ")}, COUNT(*) OVER () AS fitting
+      `SELECT name, paused AS is_paused, max_concurrency, ${STORED_STATES.map((state) => `tasks_${state} AS ${state}`).join(", ")}, COUNT(*) OVER () AS fitting
 FROM namespaces WHERE name LIKE ?${only ? ` AND ${hasAlert}` : ""}
 ORDER BY ${hasAlert} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, name LIMIT ${MAX_ROWS}`,
       [`%${escapeLike(name)}%`],
@@ -145,7 +145,15 @@ ORDER BY ${hasAlert} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, nam
 
   // The counts of the namespaces are displayed at once, whereas the task names need a scan.
   const render = (taskNames) => namespaceTable(results, taskNames, { badges, workers, params });
-  const renderTable = () =>
+  const storedTasks = results.reduce((sum, row) => sum + sumStates(row), 0);
+  const offerTaskNames = () =>
+    h(
+      "p",
+      { class: "count-timeout" },
+      link("Show task names, failure rates and run times", toNamespaces({ ...params, sort: "failure_rate" })),
+      `, which reads ${formatCount(storedTasks)} tasks.`,
+    );
+  const loadTaskNames = () =>
     deferred("task names", {
       maxAge_ms: STATISTICS_MAX_AGE_MS,
       load: () => fetchTaskNames(results),
@@ -153,6 +161,8 @@ ORDER BY ${hasAlert} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, nam
       render,
       renderError: ({ message }) => [render([]), placeholder(`Task names and run times are unavailable: ${message}`)],
     });
+  const renderTable = () =>
+    params.sort || storedTasks <= MAX_UNASKED_TASKS ? loadTaskNames() : [offerTaskNames(), render([])];
 
   const omission =
     matchCount > MAX_ROWS

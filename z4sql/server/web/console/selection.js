@@ -56,8 +56,10 @@ function readTime(text) {
   return at;
 }
 
-// Return the condition that `column` is one of `names`, in which a final `*` is a wildcard.
+// Return the condition that `column` is one of `names`, in which a final `*` is a wildcard. No names select all.
 export function matchNamespaces(column, names) {
+  if (!names.length) return matchNamespaces(column, ["*"]);
+
   const exact = names.filter((name) => !name.endsWith("*"));
   const prefixes = names.filter((name) => name.endsWith("*")).map((name) => name.slice(0, -1));
 
@@ -89,8 +91,7 @@ export class TaskSelection {
     if (unknown) throw new InvalidSelection(`The link has the unknown state ${unknown}`);
 
     // The bounds also apply to the tables of failures and events.
-    const inNamespaces = matchNamespaces("namespace", this.namespaces.length ? this.namespaces : ["*"]);
-    this.bounds = `${inNamespaces} AND deliver_at >= ${timestamp(this.from ?? 0)}`;
+    this.bounds = `${matchNamespaces("namespace", this.namespaces)} AND deliver_at >= ${timestamp(this.from ?? 0)}`;
     if (this.to !== null) this.bounds += ` AND deliver_at < ${timestamp(this.to)}`;
 
     // `removal` is the change of the parameters that removes a condition.
@@ -131,6 +132,11 @@ export class TaskSelection {
     return this.with({ from: format(from), to: format(to) });
   }
 
+  // True if only namespaces and states restrict the selection.
+  get hasWholeNamespaces() {
+    return this.from === null && this.to === null && !this.conditions.length;
+  }
+
   get href() {
     return toTasks(this.params);
   }
@@ -155,9 +161,13 @@ export class TaskSelection {
     return `${parts.join(", ")}.`;
   }
 
-  // Run a query on the selected tasks. `rest` continues the WHERE clause.
+  // Return a query on the selected tasks. `rest` continues the WHERE clause.
+  toSql(columns, rest) {
+    return `SELECT ${columns}\nFROM ${this.table}\nWHERE ${this.where}\n${rest}`;
+  }
+
   select(columns, rest = "", options = {}) {
-    return queryRows(`SELECT ${columns}\nFROM ${this.table}\nWHERE ${this.where}\n${rest}`, [], options);
+    return queryRows(this.toSql(columns, rest), [], options);
   }
 
   // Return at most `limit` current tasks that also satisfy `filter`. `columns` must include deliver_at and id.

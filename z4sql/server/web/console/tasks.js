@@ -3,7 +3,15 @@
 import { LONG_TIMEOUT_MS, QUERY_TIMEOUT, literal, queryRows } from "./api.js";
 import { ARCHIVE_QUERY_OPTIONS, hasArchive } from "./archive.js";
 import { BULK_ACTIONS, runBulkAction } from "./bulk_actions.js";
-import { countsChart, fetchCounts } from "./counts.js";
+import {
+  MAX_UNASKED_TASKS,
+  countsChart,
+  deriveCounts,
+  fetchChart,
+  fetchCounts,
+  fetchStoredCounts,
+  sumStates,
+} from "./counts.js";
 import { deferred } from "./deferred.js";
 import {
   actionButton,
@@ -15,6 +23,7 @@ import {
   placeholder,
   sqlLink,
   stateIcon,
+  svgElement,
   unavailablePanel,
   viewHeader,
 } from "./dom.js";
@@ -29,6 +38,8 @@ import { escapeLike, isId } from "./terms.js";
 import { formatCount, formatTimeRange, parseTimestamp, plural, toSqlTimestamp } from "./times.js";
 
 const PAGE_SIZE = 50;
+const MAX_LOCATED_TASKS = 500;
+const CHART_HEIGHT = 120;
 const MAX_EXPORTED_TASKS = 10_000;
 const EXPORTED_COLUMNS = [
   ...["namespace", "id", "task_name", "arguments", "state", "deliver_at", "metadata", "attempts"],
@@ -45,35 +56,66 @@ const beyond = (operator, cursor) => `AND (deliver_at, id) ${operator} (${cursor
 // Only lists of waiting tasks start with the earliest one.
 const isAscending = ({ params, from }) => params.state === "scheduled" || (from ?? 0) > Date.now();
 
+function orderPage(selection, limit = PAGE_SIZE + 1) {
+  const order = isAscending(selection) ? "" : " DESC";
+  return `ORDER BY deliver_at${order}, id${order} LIMIT ${limit}`;
+}
+
+// Return the first selected tasks that satisfy `filter`, which continues the WHERE clause.
+async function fetchFirst(selection, filter, options) {
+  const fetchWithin = (bounds) =>
+    selection.select(TASK_COLUMNS, `${filter} ${bounds} ${orderPage(selection)}`, options);
+  const { states, table, params } = selection;
+  if (!states.length || table !== "tasks" || params.q.length) return fetchWithin("");
+
+  // These states have no index. A query on a few cached columns locates the tasks, so that only they are read whole.
+  const rest = `${filter} ${orderPage(selection, MAX_LOCATED_TASKS)}`;
+  const located = await selection.select("namespace, deliver_at", rest, options);
+  if (!located.length) return [];
+
+  const names = [...new Set(located.map(({ namespace }) => literal(namespace)))];
+  const [from, to] = [located[0], located.at(-1)].map(({ deliver_at }) => literal(deliver_at)).sort();
+  const rows = await fetchWithin(`AND namespace IN (${names.join(", ")}) AND deliver_at BETWEEN ${from} AND ${to}`);
+
+  // In a busy queue, most of the located tasks can leave their state between the two queries.
+  const isComplete = rows.length > PAGE_SIZE || located.length < MAX_LOCATED_TASKS;
+  return isComplete ? rows : fetchWithin("");
+}
+
 // Return a page of tasks, and one further task if there is one. `skipsFuture` is true if it starts at the current time.
 async function fetchPage(selection, cursor, options) {
-  const [operator, order] = isAscending(selection) ? [">", ""] : ["<", " DESC"];
-  const fetchFrom = (start) =>
-    selection.select(
-      TASK_COLUMNS,
-      `${start ? beyond(operator, start) : ""} ORDER BY deliver_at${order}, id${order} LIMIT ${PAGE_SIZE + 1}`,
-      options,
-    );
+  const fetchWhere = (filter) => fetchFirst(selection, filter, options);
 
-  // If a whole page is in the future, start with the most recently due task instead.
-  const rows = await fetchFrom(cursor);
+  // The server stops after a page only if the cursor is a plain bound on the time, so its ties have their own query.
+  if (cursor) {
+    const operator = isAscending(selection) ? ">" : "<";
+    const [time, id] = cursor.split("~").map(literal);
+    const filters = [`AND deliver_at = ${time} AND id ${operator} ${id}`, `AND deliver_at ${operator} ${time}`];
+    const parts = await Promise.all(filters.map(fetchWhere));
+    return { rows: parts.flat().slice(0, PAGE_SIZE + 1), skipsFuture: false };
+  }
+  if (isAscending(selection)) return { rows: await fetchWhere(""), skipsFuture: false };
+
+  // If a whole page is in the future, start with the most recently due task instead. Without a filter, that is likely
+  // and the query is cheap, so it does not wait for the first one.
+  const fetchPast = () => fetchWhere(`AND deliver_at < ${literal(toSqlTimestamp(Date.now()))}`);
+  const isUnfiltered = !selection.conditions.length && !selection.states.length;
+  const [rows, prefetched] = await Promise.all([fetchWhere(""), isUnfiltered ? fetchPast() : null]);
   const isFuturePage = rows.length > PAGE_SIZE && parseTimestamp(rows[PAGE_SIZE].deliver_at) > Date.now();
-  if (cursor || isAscending(selection) || !isFuturePage) return { rows, sql: rows.sql, skipsFuture: false };
-
-  const past = await fetchFrom(`${toSqlTimestamp(Date.now())}~`);
-  return { rows: past.length ? past : rows, sql: rows.sql, skipsFuture: past.length > 0 };
+  const past = isFuturePage ? (prefetched ?? (await fetchPast())) : [];
+  return { rows: past.length ? past : rows, skipsFuture: past.length > 0 };
 }
 
 // Load the displayed page. An automatic refresh starts at the first displayed row, and only counts the newer tasks, so
 // that they do not shift the rows.
 async function fetchList(selection, cursor, { force, viewState }) {
   if (!force && viewState.anchor) {
-    const { first, sql, skipsFuture } = viewState.anchor;
+    const { first, skipsFuture } = viewState.anchor;
     const onlyPast = skipsFuture ? " AND deliver_at < NOW(6)" : "";
     // The suffix "z" sorts after the ID itself, which makes the cursor inclusive.
     const { rows } = await fetchPage(selection, `${first}z`);
     const [{ n }] = await selection.select("COUNT(*) AS n", `${beyond(">", first)}${onlyPast}`);
-    return { rows, sql, skipsFuture, newCount: n };
+    return { rows, skipsFuture, newCount: n };
   }
 
   // A search that the user started gets a long timeout.
@@ -183,7 +225,8 @@ function archivedTasksPanel(selection, query) {
 function stateTabs(selection, byState) {
   const tab = (name, text, count) => {
     const isSelected = name === selection.params.state;
-    if (name && !isSelected && byState && !count) return null;
+    const isCounted = count !== undefined;
+    if (name && !isSelected && isCounted && !count) return null;
 
     const onclick = () => {
       location.hash = selection.with({ state: name }).href;
@@ -194,11 +237,50 @@ function stateTabs(selection, byState) {
       { type: "button", "aria-pressed": String(isSelected), onclick },
       icon,
       text,
-      byState && h("b", {}, formatCount(count)),
+      isCounted && h("b", {}, formatCount(count)),
     );
   };
   const tabs = Object.keys(STATES).map((name) => tab(name, name, byState?.[name]));
   return h("div", { class: "tabs" }, tab(undefined, "All", byState?.all), tabs);
+}
+
+// Return the result of `fetchCounts`, or null if counting fails. After a timeout, it waits for the user.
+async function countTasks(selection, viewState) {
+  const { skipsCount, countOptions } = viewState;
+  if (skipsCount) return null;
+
+  try {
+    const stored = selection.hasWholeNamespaces && !countOptions && (await fetchStoredCounts(selection));
+    const isLarge = stored && sumStates(stored) > MAX_UNASKED_TASKS;
+    return await (isLarge ? deriveCounts(selection, stored) : fetchCounts(selection, countOptions));
+  } catch (error) {
+    viewState.skipsCount = error.code === QUERY_TIMEOUT;
+    return null;
+  }
+}
+
+// Render the chart of `counts`, which are null if counting has failed. The chart loads after the list is displayed.
+function chartSection(selection, counts, { viewState, reload }) {
+  const countAll = () => {
+    Object.assign(viewState, { skipsCount: false, countOptions: { timeout_ms: LONG_TIMEOUT_MS, max_age_ms: 60_000 } });
+    reload();
+  };
+  const note = (text, label) => h("p", { class: "count-timeout" }, `${text} `, button(label, countAll, "quiet"));
+  const uncounted = (text) => note(text, "Count with a longer timeout");
+  const partial = (text) => note(text, "Count and chart all times");
+  if (!counts) return uncounted("The tasks were not counted.");
+  if (!counts.total) return null;
+  if (!counts.charted) return partial("These tasks are charted only on request.");
+
+  const chart = deferred("chart", {
+    maxAge_ms: 0,
+    load: () => fetchChart(counts, viewState.countOptions),
+    loading: h("figure", { class: "chart" }, svgElement("svg", { height: CHART_HEIGHT })),
+    render: (bars) => countsChart(bars, CHART_HEIGHT),
+    renderError: () => uncounted("The tasks were not charted."),
+  });
+  const isPartial = counts.charted !== selection;
+  return [chart, isPartial && partial("The chart covers the last 4 hours and the next hour.")];
 }
 
 // Download the selected tasks as CSV, and return a message for the user.
@@ -263,19 +345,11 @@ export async function taskListView({ query }, context) {
   const { ns, state, q: terms, from } = selection.params;
   const cursor = query.get("before");
 
-  const list = await fetchList(selection, cursor, context);
+  // A search runs before its count, so that it does not use up the count's short timeout.
+  const listing = fetchList(selection, cursor, context);
+  if (!selection.hasWholeNamespaces) await listing;
+  const [list, counts] = await Promise.all([listing, countTasks(selection, viewState)]);
   const results = list.rows.slice(0, PAGE_SIZE);
-
-  // The count runs last, so that the search does not use up its short timeout. After a timeout, it waits for the user.
-  const onCountError = (error) => {
-    viewState.skipsCount = error.code === QUERY_TIMEOUT;
-    return null;
-  };
-  const counts = viewState.skipsCount ? null : await fetchCounts(selection, viewState.countOptions).catch(onCountError);
-  const countSlowly = () => {
-    Object.assign(viewState, { skipsCount: false, countOptions: { timeout_ms: LONG_TIMEOUT_MS, max_age_ms: 60_000 } });
-    reload();
-  };
 
   viewState.picks ??= { tasks: new Map(), isAll: false };
   const tasks = hasRole("operate")
@@ -291,7 +365,7 @@ export async function taskListView({ query }, context) {
     nodes: [
       viewHeader(
         h("h1", {}, "Tasks"),
-        sqlLink(list.sql),
+        sqlLink(selection.toSql(TASK_COLUMNS, orderPage(selection))),
         results.length > 0 && button("Export", () => runAction(() => exportTasks(selection)), "optional"),
       ),
       filterForm(selection, toTasks),
@@ -299,14 +373,7 @@ export async function taskListView({ query }, context) {
         "section",
         { class: "panel" },
         stateTabs(selection, counts?.byState),
-        counts
-          ? countsChart(selection, counts, 120)
-          : h(
-              "p",
-              { class: "count-timeout" },
-              "The tasks were not counted. ",
-              button("Count with a longer timeout", countSlowly, "quiet"),
-            ),
+        chartSection(selection, counts, context),
         list.newCount > 0 &&
           h("div", { class: "new-rows" }, button(`${formatCount(list.newCount)} new`, reload, "quiet")),
         tasks,

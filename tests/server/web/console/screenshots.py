@@ -136,6 +136,7 @@ def main() -> None:
         with open_console(cluster, 1280, 580, scale=2) as page:
             find(page, CUSTOMER)
             page.get_by_role("table").get_by_text("cannot parse the phone number").wait_for()
+            page.locator(".hit-area").first.wait_for()
             save_webp(page, "search.webp")
 
 

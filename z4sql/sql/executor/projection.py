@@ -17,7 +17,7 @@ from z4sql.mysql.lowering.statement import Lowered
 from z4sql.mysql.values.temporal import fixed_offset_us
 from z4sql.mysql.values.types import Kind
 from z4sql.sql.planner.optimizer import get_clause_value
-from z4sql.sql.planner.plan import Plan, TablePlan
+from z4sql.sql.planner.plan import Plan
 from z4sql.sql.planner.requests import ScanRequest
 
 _SMALL_RESULT_ROWS: Final = 128
@@ -41,13 +41,6 @@ class Projection:
     columns: tuple[str, ...]
     skip: int
     stop: int | None
-
-    def over(self, table: TablePlan) -> Projection:
-        """Return a copy that reads ``table``, a plan for the same query with other parameter values."""
-        request = replace(
-            self.request, ranges=table.ranges, ids=table.ids, min_finished_us=table.min_finished_us
-        )
-        return replace(self, request=request)
 
     @property
     def is_small(self) -> bool:

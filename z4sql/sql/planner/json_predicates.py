@@ -31,6 +31,7 @@ from z4sql.mysql.parser.nodes import build_call, function_name, is_closed, strip
 from z4sql.mysql.values.json_paths import path_legs
 from z4sql.mysql.values.types import Kind
 from z4sql.sql.planner.evaluator import EngineFolder
+from z4sql.sql.planner.optimizer import list_equalities
 from z4sql.sql.planner.requests import SearchClause, SearchTerm, TermSource
 
 _SOURCES: Final = {
@@ -102,7 +103,7 @@ class JsonPredicates:
     def suggest_spelling(self, predicate: exp.Expression) -> str | None:
         """Return advice if ``predicate`` needs a scan because it compares text with numbers."""
         with suppress(SqlError):
-            for operand, constants in _list_equalities(strip_parentheses(predicate)):
+            for operand, constants in list_equalities(strip_parentheses(predicate)):
                 field = self._find_field(operand)
                 if field is None or field.form is _Form.JSON:
                     continue
@@ -129,7 +130,7 @@ class JsonPredicates:
                 left, right = node.expressions
                 return self._find_in_overlaps(left, right) or self._find_in_overlaps(right, left)
 
-        for operand, constants in _list_equalities(node):
+        for operand, constants in list_equalities(node):
             field = self._find_field(operand)
             if field is not None:
                 return _equal_any(field, self._evaluate(constants))
@@ -311,15 +312,6 @@ def strip_collation(node: exp.Expression) -> exp.Expression:
     """Return ``node`` without parentheses and without a COLLATE clause, which search terms do not need."""
     node = strip_parentheses(node)
     return strip_parentheses(node.this) if isinstance(node, exp.Collate) else node
-
-
-def _list_equalities(node: exp.Expression) -> list[tuple[exp.Expression, Sequence[exp.Expression]]]:
-    """Return the ways to read ``node`` as the condition that an operand equals one of some values."""
-    if isinstance(node, exp.EQ | exp.NullSafeEQ):
-        return [(node.this, [node.expression]), (node.expression, [node.this])]
-    if isinstance(node, exp.In) and node.expressions:
-        return [(node.this, node.expressions)]
-    return []
 
 
 def _is_cast_to_text(node: exp.Expression) -> bool:

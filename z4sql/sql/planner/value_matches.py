@@ -21,6 +21,7 @@ from z4sql.mysql.binder.bind import TableReference, get_column, list_item
 from z4sql.mysql.binder.origins import conditions
 from z4sql.mysql.parser.nodes import HAS_PLUS_SIGN, is_closed, strip_parentheses
 from z4sql.sql.catalog.views import SEARCH, VALUE
+from z4sql.sql.planner.optimizer import list_equalities
 
 _COLLATION: Final = "utf8mb4_0900_ai_ci"
 _BASE_LETTERS: Final = str.maketrans({"ß": "ss", "ø": "o", "ł": "l", "đ": "d", "ς": "\u03c3"})
@@ -51,11 +52,9 @@ def _normalize_character(character: str) -> str:
 
 def parse_match(node: exp.Expr) -> ValueMatch | None:
     """Return the match that ``node`` is, or None if it is any other expression."""
-    if isinstance(node, (exp.EQ, exp.NullSafeEQ)):
-        left, right = node.this, node.expression
-        return _build_match(left, [right]) or _build_match(right, [left])
-    if isinstance(node, exp.In):
-        return _build_match(node.this, node.expressions)
+    for column, operands in list_equalities(node):
+        if match := _build_match(column, operands):
+            return match
     if isinstance(node, exp.Like) and not node.args.get("negate") and not node.args.get("escape"):
         return _build_match(node.this, [node.expression], is_pattern=True)
     return None

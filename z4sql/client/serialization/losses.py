@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from pydantic import TypeAdapter, ValidationError
 
 from z4sql.client.serialization.equality import is_identical
-from z4sql.client.serialization.schema import Schema
+from z4sql.client.serialization.schema import Schema, spell_nonfinite
 from z4sql.client.serialization.tags import get_adapter
 
 _MemberPath = tuple[str | None, ...]
@@ -47,7 +47,7 @@ def check_lossless(schema: Schema, plain: Any, loaded: Any, tagged: Iterable[tup
         return
 
     parts = [(schema.adapter, plain), *((get_adapter(kind), part) for kind, part in tagged)]
-    dropped, retyped = _compare(plain, dumped)
+    dropped, retyped = _compare(plain, spell_nonfinite(dumped))
     if dropped:
         _reject_unknown_fields(schema, dropped, parts)
     if retyped:

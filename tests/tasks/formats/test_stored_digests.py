@@ -29,19 +29,23 @@ SCALARS = [
     *("1.50", "-0.0", "1e3", "1E999", "0." + "3" * 250, "NaN", "-Infinity"),
     *("true", "false", "null"),
     *('"Ana"', '"Søren"', '"1.5"', '""', '"a\\"b"', '"z4enc:1"', '"z4\\u0065nc:1"'),
+    *('"[a"', '"2030-01-01T09:00:00+01:00[Europe/Paris]"'),
 ]
 SPECIAL_PAYLOADS = [
     '{"content-type": "a", "properties": 1.5, "body": true, "headers": {"argsrepr": 7}}',
     *('{"a":' * depth + "1.5" + "}" * depth for depth in range(98, 104)),
+    *('{"kwargs":{},"args":' + "[" * depth + "1" + "]" * depth + "}" for depth in range(98, 104)),
+    *('{"a":[' + ",".join(map(str, range(count))) + "]}" for count in (60, 70, 256, 257)),
 ]
 
 
 def generate_value(generator, depth):
-    kind = generator.choices(["scalar", "object", "array"], [12, 3, 1])[0]
+    kind = generator.choices(["scalar", "object", "array"], [12, 3, 3])[0]
     if kind == "scalar" or depth == 3:
         return generator.choice(SCALARS)
     if kind == "array":
-        return f"[{generate_value(generator, depth + 1)}]"
+        items = [generate_value(generator, depth + 1) for _ in range(generator.randrange(3))]
+        return f"[{','.join(items)}]"
     return generate_object(generator, depth + 1)
 
 

@@ -22,6 +22,7 @@ from typing import Any
 
 from celery import Celery, shared_task
 from celery.exceptions import Reject, Retry
+from celery.worker.request import Request
 
 from tests.waiting import wait_for
 
@@ -94,6 +95,8 @@ def _run(task: Any, directory: str, call: Call) -> None:
             checkpoint.write_text(str(position + 1))
             if kind == "requeue":
                 raise Reject(requeue=True)
+            # Celery's pool repeats a task if it notices the crash before the start, with any broker.
+            wait_for(Path(directory, f"accepted-{call['name']}").exists)
             os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -110,7 +113,16 @@ def _send(task: Any, directory: str, style: str, call: Call, countdown_s: float)
         task.retry(exc=TimeoutError() if style == "expected" else ConnectionError(), **options)
 
 
-@shared_task(name="run_early", bind=True, max_retries=None, throws=(TimeoutError,))
+class ObservedRequest(Request):
+    """A request that creates a file once the pool knows that its call has started."""
+
+    def on_accepted(self, *args: Any, **kwargs: Any) -> None:
+        super().on_accepted(*args, **kwargs)
+        directory, call = self.args
+        Path(directory, f"accepted-{call['name']}").touch()
+
+
+@shared_task(name="run_early", bind=True, max_retries=None, throws=(TimeoutError,), Request=ObservedRequest)
 def run_early(self: Any, directory: str, call: Call) -> None:
     _run(self, directory, call)
 
@@ -122,6 +134,7 @@ def run_early(self: Any, directory: str, call: Call) -> None:
     throws=(TimeoutError,),
     acks_late=True,
     reject_on_worker_lost=True,
+    Request=ObservedRequest,
 )
 def run_late(self: Any, directory: str, call: Call) -> None:
     _run(self, directory, call)

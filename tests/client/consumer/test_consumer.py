@@ -185,6 +185,13 @@ async def test_delivery_stays_open_when_a_nack_or_extension_is_rejected(client: 
             await deliveries.__aenter__()
 
 
+async def test_iterating_a_consumer_that_was_not_entered_is_an_error(client: AsyncClient) -> None:
+    deliveries = client.consume("unentered")
+
+    with pytest.raises(RuntimeError, match="cannot iterate over a consumer that was not entered"):
+        await asyncio.wait_for(anext(deliveries), HANG_TIMEOUT_S)
+
+
 async def test_closing_the_client_fails_pending_and_later_calls(cluster: TestCluster) -> None:
     client = cluster.async_client()
     async with client.consume("closed") as deliveries:

@@ -60,7 +60,8 @@ class StartedAcks:
         listed = ", ".join(f"{namespace}/{task_id} ({outcome})" for (namespace, task_id, _), outcome in first)
         return (
             f"the cluster did not confirm {len(unconfirmed)} of the started acks, including {listed}. "
-            "These tasks may be delivered again. If an ack is stale, use a longer ack_deadline"
+            "These tasks may be delivered again. An ack is stale if its task was canceled or deleted, or if "
+            "its lease expired, which a longer ack_deadline prevents"
         )
 
     async def _ack(self, key: tuple[str, str, int], delivery: AsyncDelivery, result: bytes) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.waiting import UNREACHED_TIMEOUT_S
-from z4sql.client.workers import prefetch_policy
+from z4sql.client import prefetch_policy
 
 
 def ignore_machine_speed(patch: pytest.MonkeyPatch) -> None:

@@ -23,8 +23,7 @@ from tests.client.workers.prefetching_workers import (
 )
 from tests.client.workers.running import running, state
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.client import Client, NewTask, Task, Worker
-from z4sql.client.workers import prefetch_policy
+from z4sql.client import Client, NewTask, Task, Worker, prefetch_policy
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system

@@ -6,7 +6,7 @@ import time
 from collections import deque
 from typing import NamedTuple
 
-from z4sql.client.workers.prefetch_policy import INTERVAL_S, PrefetchPolicy
+from z4sql.client.prefetch_policy import INTERVAL_S, PrefetchPolicy
 from z4sql.contrib.celery.envelopes import Envelope
 from z4sql.contrib.celery.leases import Leases
 from z4sql.contrib.celery.message import LEASE

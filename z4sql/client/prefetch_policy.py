@@ -3,7 +3,7 @@
 Without prefetching, a slot is idle from each ack until the cluster has committed the next lease. That matters
 only for tasks that are short and many, so a worker prefetches only while its recent tasks were both.
 
-A Celery worker uses this module too, so it must not import gRPC.
+The Celery transport imports this module, also in producers, so it must import neither gRPC nor the worker.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.versions import TOKEN_RETURNS_SINCE
 
 INTERVAL_S: Final = 0.1
@@ -103,7 +102,7 @@ class PrefetchPolicy:
         needed_count = tasks_per_s * _MAX_ROUND_TRIP_S
         # A coarse clock, such as uvloop's, can measure no run time at all.
         startable_count = slot_count * _TARGET_WAIT_S / mean_run_s if mean_run_s else math.inf
-        return int(min(needed_count, startable_count, _MAX_TASKS, MAX_PREFETCH - slot_count))
+        return int(min(needed_count, startable_count, _MAX_TASKS))
 
     def _measure(self) -> _Usage:
         self._add_busy_time()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 from playwright.sync_api import Browser
 
 from tests.growth.counted_cluster import REMINDERS, CountedCluster
@@ -47,7 +49,8 @@ def load_all_tasks(z4: CountedCluster, browser: Browser) -> None:
 
     Otherwise the page would end among the unrelated dead tasks, whose equal due times make it read them all.
     """
-    z4.create(51, z4.choose_name(), deliver_at=None)
+    # The browser's clock decides which tasks are past, and other rows advance that of the cluster.
+    z4.create(51, z4.choose_name(), deliver_at=datetime.now(UTC))
     load_page(z4, "tasks", browser)
 
 

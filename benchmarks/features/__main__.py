@@ -121,7 +121,9 @@ def _select_rows(patterns: Sequence[str]) -> list[Row]:
             sys.exit(f"no row matches {pattern!r}; see benchmarks/features/table.py")
         names |= matches
 
-    names |= {ROWS[name].baseline for name in names}
+    # A baseline is printed too, with the gap to its own baseline.
+    while missing := {ROWS[name].baseline for name in names} - names - {""}:
+        names |= missing
     return [row for row in ROWS.values() if row.name in names]
 
 

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from benchmarks.features import calls, section
-from benchmarks.features.__main__ import Results, main
+from benchmarks.features.__main__ import Results, _select_rows, main
 from benchmarks.features.table import ROWS, SECTIONS
 from benchmarks.features.trial import Peer, Sample, Trial
 from benchmarks.support.releases import CURRENT
@@ -55,3 +55,10 @@ def test_row_fails_if_its_feature_does_nothing(cluster, tmp_path, monkeypatch):
         trial.namespace = "unchanged"
         with pytest.raises(AssertionError, match="canceled"):
             calls.cancel_ids(trial)
+
+
+def test_selection_of_any_row_includes_the_baseline_of_each_selected_row():
+    for name in ROWS:
+        selected = _select_rows([f"^{re.escape(name)}$"])
+
+        assert {row.baseline for row in selected} - {""} <= {row.name for row in selected}, name

@@ -59,7 +59,7 @@ _OSV = Need("the vulnerability database OSV", f"{_PYTHON} -c {shlex.quote(_QUERY
 _HELM = Need("Helm", 'make .tools && PATH=".tools:$PATH" helm version')
 _ENGINE = Need("a container engine", '"${CONTAINER_ENGINE:-docker}" info')
 
-_SEED = 40_000
+_SEED = 50_000
 """The first seed of the search before the freeze. The checks repeat the start of that search."""
 _RESUME = 'ARGS="-p tests.journal --journal=$TEST_JOURNAL"'
 """The argument with which an interrupted step omits the tests that it has finished."""

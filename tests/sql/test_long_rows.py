@@ -114,6 +114,7 @@ async def test_two_exports_of_the_longest_values_complete(
             ("", "+00:00"),
             ("", "Europe/Berlin"),
             ("AND metadata->'$.k' = 'v'", "+00:00"),
+            ("ORDER BY deliver_at DESC, id DESC", "Europe/Berlin"),
             (f"AND payload NOT LIKE '%invoice%' AND LENGTH(result) = {MAX_RESULT_BYTES}", "+00:00"),
         ):
             sql = f"SELECT {columns} {TASKS} {condition}"

@@ -90,15 +90,16 @@ def test_outer_join_condition_filters_only_the_nullable_side() -> None:
         ("ORDER BY id LIMIT 5", (False, False, False)),
         ("ORDER BY deliver_at, state LIMIT 5", (False, False, False)),
         ("ORDER BY deliver_at + INTERVAL 1 DAY LIMIT 5", (False, False, False)),
-        ("ORDER BY deliver_at", (False, False, False)),
+        ("ORDER BY deliver_at", (True, False, False)),
+        ("ORDER BY deliver_at DESC, id DESC", (True, True, True)),
         ("GROUP BY id, deliver_at ORDER BY deliver_at LIMIT 5", (False, False, False)),
     ],
 )
-def test_key_order_satisfies_order_by_with_limit(order: str, expected: tuple[bool, bool, bool]) -> None:
+def test_key_order_satisfies_order_by(order: str, expected: tuple[bool, bool, bool]) -> None:
     query_plan, _ = planned(f"SELECT id, deliver_at FROM tasks {WHERE} {order}")
     (table,) = query_plan.references.values()
     assert (query_plan.sorted, table.descending, query_plan.sorted_by_id) == expected
-    assert (table.batch_rows == 128) == query_plan.sorted
+    assert (table.batch_rows == 128) == (query_plan.sorted and "LIMIT" in order)
 
 
 @pytest.mark.parametrize(

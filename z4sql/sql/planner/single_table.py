@@ -79,7 +79,7 @@ class SingleTableQuery:
         if not self._can_stream or scan.state_view is not None:
             return Plan({name: scan})
 
-        # ORDER BY deliver_at [, id] LIMIT n: within one namespace, this is the order of the keys.
+        # ORDER BY deliver_at [, id]: within one namespace, this is the order of the keys.
         namespaces = {time_range.namespace for time_range in scan.ranges}
         if self._key_order is not None and len(namespaces) == 1 and scan.ids is None:
             scan = replace(scan, batch_rows=self._first_batch_rows, descending=self._key_order.descending)
@@ -128,13 +128,13 @@ class SingleTableQuery:
 
     @cached_property
     def _key_order(self) -> _KeyOrder | None:
-        """The order of a query with ``ORDER BY deliver_at [, id] ... LIMIT n``, or None for any other query.
+        """The order of a query with ``ORDER BY deliver_at [, id]``, or None for any other query.
 
         Keys are ordered by ID only as long as no task has been moved.
         """
         columns = [table_column(key.this, self._table) for key in self._sort_keys]
         names = [None if column is None else column.name for column in columns]
-        if self._limit is None or names not in ([DELIVER_AT], [DELIVER_AT, ID]):
+        if names not in ([DELIVER_AT], [DELIVER_AT, ID]):
             return None
 
         directions = {_is_descending(key) for key in self._sort_keys}
@@ -158,7 +158,10 @@ class SingleTableQuery:
         The order must be ``deliver_at [, id]`` or ``x [, deliver_at]``. ``x`` is one of `_ORDERED_COLUMNS` or
         an unquoted metadata value.
         """
-        count = (self._limit or 0) + self._offset
+        if self._limit is None:
+            return None
+
+        count = self._limit + self._offset
         if self._key_order is not None:
             return TopN(DELIVER_AT, self._key_order.descending, count)
 

@@ -179,6 +179,21 @@ def test_held_unique_keys_and_expired_tasks_are_reported(cluster, name):
     assert [task.id for task in client.list(name, linearizable=True)] == [holder]
 
 
+def test_replacement_of_a_running_task_is_restored_instead_of_that_task(cluster, name):
+    client = cluster.client
+    client.create(name, payload=b"outdated", unique_key="k")
+    with client.consume(name) as deliveries:
+        running = next(iter(deliveries))
+        client.create(name, payload=b"newest", delay=DAY, unique_key="k", on_existing="replace")
+        back_up()
+        running.ack()
+    run_cli("z4t", "namespace", "delete", name, "--yes").check_returncode()
+
+    counts = restore_counts(name)
+    assert [task.payload for task in client.list(name, with_payload=True, linearizable=True)] == [b"newest"]
+    assert counts == (1, 1, 0)
+
+
 async def test_running_task_is_restored_and_one_with_steps_is_saved_to_a_file(cluster, name):
     app = App(name, cluster.address, encryption_keys={"a": bytes(32)})
     started = []

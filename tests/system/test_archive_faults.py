@@ -118,6 +118,17 @@ def test_alert_names_a_new_namespace_that_waits_and_the_command_that_retires_the
         assert client.namespaces.set("later").archive == ""
 
 
+def test_pattern_that_inherits_the_archive_of_a_shorter_one_is_no_conflict(tmp_path):
+    with TestCluster(sql=False, rpc_timeout=HANG_TIMEOUT_S) as cluster:
+        command = ("z4", "archive", "-t", cluster.address, "--once", "--to")
+        nested = run_cli(*command, tmp_path, "shop.*", "shop.eu.*")
+        assert nested.returncode == 0, nested.stderr
+        assert cluster.client.namespaces.set("shop.eu.mail").archive == tmp_path.as_uri()
+
+        elsewhere = run_cli(*command, tmp_path / "other", "shop.us.*")
+        assert elsewhere.returncode == 1 and tmp_path.as_uri() in elsewhere.stderr
+
+
 def test_archiver_of_a_tenant_protects_only_the_future_namespaces_of_that_tenant(tmp_path):
     with start_peer(tmp_path, sql=False) as peer, connect(peer, "root") as client:
         login = ("-t", peer.service_address, "--token-file", tmp_path / "a")

@@ -194,6 +194,19 @@ def test_replacement_of_a_running_task_is_restored_instead_of_that_task(cluster,
     assert counts == (1, 1, 0)
 
 
+def test_running_task_that_holds_its_unique_key_is_restored(cluster, name):
+    client = cluster.client
+    client.create(name, unique_key="k")
+    with client.consume(name) as deliveries:
+        running = next(iter(deliveries))
+        back_up()
+        running.ack()
+    run_cli("z4t", "namespace", "delete", name, "--yes").check_returncode()
+
+    assert restore_counts(name) == (1, 1, 0)
+    assert client.get(name, unique_key="k").state == "scheduled"
+
+
 async def test_running_task_is_restored_and_one_with_steps_is_saved_to_a_file(cluster, name):
     app = App(name, cluster.address, encryption_keys={"a": bytes(32)})
     started = []

@@ -207,6 +207,12 @@ def _value_after(operation: Operation, before: Hashable) -> Hashable:
             assert_never(operation.kind)
 
 
+def _is_blind(operation: Operation) -> bool:
+    """Return True if a call fits any previous value, so that it could change the key in a later position."""
+    is_unreported_delete = operation.kind is CallKind.DELETE and operation.result is None
+    return operation.kind is CallKind.WRITE or is_unreported_delete
+
+
 @dataclass(slots=True)
 class _Configuration:
     """A search state: the calls that have been linearized so far, and the key's resulting value.
@@ -328,15 +334,15 @@ class _Search:
         return following
 
     def _settle(self, at: _Configuration) -> _Configuration:
-        """Advance the search state ``at`` past all calls that can come next and do not change the key's
-        value.
+        """Advance the search state ``at`` past all calls that can come next and change nothing.
 
         Ordering such a call later cannot help, so the search need not branch on it.
         """
         while True:
             candidates, _unknown = self._candidates(at)
             for index in candidates:
-                if _value_after(self._completed[index], at.value) == at.value:
+                operation = self._completed[index]
+                if not _is_blind(operation) and _value_after(operation, at.value) == at.value:
                     at = self._with(at, index, at.value)
                     break
             else:

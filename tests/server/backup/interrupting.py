@@ -6,6 +6,7 @@ It reads a JSON list ``[signal, change number, arguments]`` from each line of it
 
 import json
 import os
+import signal
 import sys
 import tempfile
 
@@ -33,6 +34,8 @@ def run(signal_number, last_change, arguments):
 
 def serve():
     sys.dont_write_bytecode = True
+    # A shell starts a background job with this signal ignored, and all descendants inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     for request in sys.stdin:
         with tempfile.TemporaryFile("w+") as output:
             pid = os.fork()

@@ -47,6 +47,7 @@ class Channel:
         self._limits = limits
         self._max_message_bytes = max_message_bytes
         self._connection: Http2Connection | None = None
+        self._connecting = asyncio.Lock()
 
     async def call(
         self, path: str, metadata: Metadata = (), on_writable: Callable[[], None] = lambda: None
@@ -62,11 +63,11 @@ class Channel:
             OSError: If the server is unreachable.
             ssl.SSLError: If the TLS handshake or the verification of the server fails.
         """
-        connection = self._connection
-        if connection is None or connection.transport.is_closing():
-            connection = await self._connect()
-            self._connection = connection
-        return self.open_call(connection, path, metadata, on_writable)
+        # Concurrent calls must share one connection, because `close` knows only the latest.
+        async with self._connecting:
+            if self._connection is None or self._connection.transport.is_closing():
+                self._connection = await self._connect()
+        return self.open_call(self._connection, path, metadata, on_writable)
 
     async def _connect(self) -> Http2Connection:
         host, _, port = self._address.rpartition(":")

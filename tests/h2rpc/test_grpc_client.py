@@ -55,6 +55,27 @@ async def test_responses_that_arrive_together_with_goaway_are_delivered() -> Non
     assert not faults
 
 
+async def test_concurrent_first_calls_leave_no_connection_after_closing() -> None:
+    connections: list[Http2Connection] = []
+
+    class RecordingChannel(Channel):
+        async def _connect(self) -> Http2Connection:
+            connection = await super()._connect()
+            connections.append(connection)
+            return connection
+
+    server = await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", 0)
+    async with server, asyncio.timeout(HANG_TIMEOUT_S):
+        port = server.sockets[0].getsockname()[1]
+        channel = RecordingChannel(f"127.0.0.1:{port}", None, ConnectionLimits(), 1 << 20)
+        calls = await asyncio.gather(*(channel.call("/test.Service/Ask") for _ in range(3)))
+        await asyncio.sleep(0)
+        assert not any(call.ended.is_set() for call in calls)
+
+        channel.close()
+        assert connections and all(connection.transport.is_closing() for connection in connections)
+
+
 def test_connect_canceled_just_as_it_succeeds_causes_no_later_errors(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

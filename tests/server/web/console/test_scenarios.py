@@ -374,17 +374,7 @@ MEASURE_VIEW_JS = """async (address) => {
 It returns the number of sequential round trips before the view is shown, the number of requests, and the
 milliseconds until all of them have finished.
 """
-MAX_VIEW_UNITS = 16
-"""The limit on a view's CPU time, which is 0.5 s on the machine of the benchmarks at its full speed."""
-
-
-def measure_unit_s() -> float:
-    """Return the CPU time of a fixed computation. It can double while other processes are running."""
-    repetitions = 5
-    started_s = time.thread_time()
-    for _ in range(repetitions):
-        sorted({f"n{n}": n for n in range(100_000)}, reverse=True)
-    return (time.thread_time() - started_s) / repetitions
+MAX_VIEW_CPU_S = 0.5
 
 
 def cpu_s(pid: int) -> float:
@@ -442,20 +432,21 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
                 "#/sql",
             ),
         ):
-            fewest, least_units = math.inf, math.inf
+            fewest, least_s = math.inf, math.inf
             # A view reloads if the leader was briefly unreachable, which can happen on a busy machine.
             for _ in range(5):
                 before_s = cpu_s(peer.pid)
                 rounds, requests, took_ms = page.evaluate(MEASURE_VIEW_JS, address)
                 spent_s = cpu_s(peer.pid) - before_s - idle * took_ms / 1000
-                units = spent_s / measure_unit_s()
-                fewest, least_units = min(fewest, rounds), min(least_units, units)
-                print(f"{address}: {requests} requests, {rounds} rounds, {units:.1f} units, {took_ms:.0f} ms")
+                fewest, least_s = min(fewest, rounds), min(least_s, spent_s)
+                print(
+                    f"{address}: {requests} requests, {rounds} rounds, {spent_s:.2f} s CPU, {took_ms:.0f} ms"
+                )
                 open_view(page, "#/keys")
-                if fewest <= 2 and least_units < MAX_VIEW_UNITS:
+                if fewest <= 2 and least_s < MAX_VIEW_CPU_S:
                     break
             assert fewest <= 2, address
-            assert least_units < MAX_VIEW_UNITS, address
+            assert least_s < MAX_VIEW_CPU_S, address
         page.close()
 
 

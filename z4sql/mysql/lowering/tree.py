@@ -32,6 +32,7 @@ from functools import cache, partial
 from operator import is_
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeAlias
+from zlib import crc32
 
 MAX_INT64: Final = 2**63 - 1
 MAX_UINT64: Final = 2**64 - 1
@@ -239,7 +240,7 @@ class _Function(Node):
 
     An expensive operand is passed to a DuckDB lambda as an argument, so that it is evaluated only once. SQL
     has no other way to name a value within an expression. For example, ``f(x) + f(x)`` is printed as
-    ``list_transform([row(f(x))], lambda it_: it_[1] + it_[1])[1]``.
+    ``list_transform([row(f(x))], lambda it: it[1] + it[1])[1]``.
     """
 
     __slots__ = ()
@@ -263,19 +264,32 @@ class _Function(Node):
         if not shape.repeats or not any(map(_is_heavy_and_repeated, operands, shape.uses)):
             return self._substitute(operands)
 
-        # Move operands into a row, and refer to its fields, which are numbered from 1.
-        fields: list[Node | str | int] = []
-        body_operands = list(operands)
-        for at, (operand, uses) in enumerate(zip(operands, shape.uses, strict=True)):
-            # A lambda body cannot contain a subquery, so subqueries are passed in as arguments too.
-            has_query = isinstance(operand, Node) and operand.weight.has_query
-            if _is_heavy_and_repeated(operand, uses) or has_query:
-                fields.append(operand)
-                body_operands[at] = f"it_[{len(fields)}]"
+        # A lambda body cannot contain a subquery, so subqueries are passed in as arguments too.
+        arguments = [
+            operand
+            for operand, uses in zip(operands, shape.uses, strict=True)
+            if isinstance(operand, Node)
+            and (_is_heavy_and_repeated(operand, uses) or operand.weight.has_query)
+        ]
+        with_lambda = pass_to_lambda(self, arguments)
+        return self._substitute(operands) if with_lambda is None else str(with_lambda)
 
-        row = ", ".join(str(field) for field in fields)
-        body = self._substitute(body_operands)
-        return f"list_transform([row({row})], lambda it_: {body})[1]"
+
+def pass_to_lambda(node: Node, arguments: Sequence[Node]) -> Node | None:
+    """Rewrite ``node`` as the body of a lambda, so that each of its nodes ``arguments`` is evaluated once.
+
+    Arguments are matched by object identity. Return None if the body would contain a subquery.
+    """
+    # The arguments become the fields of a row. The variable for that row is named after their SQL, so that
+    # equal expressions get equal nodes, and nested lambdas do not hide each other's variables.
+    row = comma_list(arguments)
+    variable = f"it_{crc32(str(row).encode()):08x}"
+    fields = {id(argument): sql("{}[{}]", variable, at) for at, argument in enumerate(arguments, 1)}
+    body = node.replaced(fields)
+
+    if body.weight.has_query:
+        return None
+    return sql("list_transform([row({})], lambda {}: {})[1]", row, variable, body)
 
 
 def _is_heavy_and_repeated(operand: Node | str | int, uses: int) -> bool:

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 from datetime import tzinfo
 from math import ceil, isfinite
 from typing import Any, Final
-from zlib import crc32
 from zoneinfo import ZoneInfo
 
 from z4sql.mysql.binder.expression_types import (
@@ -33,9 +32,9 @@ from z4sql.mysql.lowering.tree import (
     Value,
     call,
     clause,
-    comma_list,
     constant,
     join_operands,
+    pass_to_lambda,
     sql,
 )
 from z4sql.mysql.values.temporal import EPOCH, MICROSECOND, fixed_offset_us, transitions, try_temporal
@@ -121,18 +120,7 @@ def _with_names(node: Node, arguments: Iterable[Node]) -> Node:
     repeated = [argument for argument in heavy.values() if uses[id(argument)] > 1]
     if not repeated:
         return node
-
-    # The repeated arguments become the fields of a row. The variable for that row is named after their SQL,
-    # so that equal expressions get equal nodes, and nested lambdas do not hide each other's variables.
-    arguments_sql = " ".join(map(str, repeated))
-    variable = f"it_{crc32(arguments_sql.encode()):08x}"
-    fields = {id(argument): sql("{}[{}]", variable, at) for at, argument in enumerate(repeated, 1)}
-    body = node.replaced(fields)
-
-    # A lambda body cannot contain a subquery.
-    if body.weight.has_query:
-        return node
-    return sql("list_transform([row({})], lambda {}: {})[1]", comma_list(repeated), variable, body)
+    return pass_to_lambda(node, repeated) or node
 
 
 def _uses(node: Node, heavy: Mapping[int, Node], min_size: int) -> Iterator[int]:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from z4sql.mysql.lowering.tree import Call, Column, Node, call, clause, comma_list
+from z4sql.mysql.lowering.scopes import ANY_ROW
+from z4sql.mysql.lowering.tree import Call, Column, Node, Template, aggregate, call, clause, comma_list
 
 FETCH_FUNCTION: Final = "my_deferred"
 """The name of the engine's function that fetches a value. `functions.deferred_values` implements it."""
@@ -25,9 +26,9 @@ def find_key(node: object) -> Node | None:
     match node:
         case Call(name, (Node() as key,)) if name == FETCH_FUNCTION:
             return key
-        case Call("first", (operand,)) if operand_key := find_key(operand):
+        case Template(pattern, (operand,)) if pattern.text == ANY_ROW and (operand_key := find_key(operand)):
             # The value of an arbitrary row of a group has the key of that row.
-            return call("first", operand_key)
+            return aggregate(ANY_ROW, operand_key)
     return None
 
 

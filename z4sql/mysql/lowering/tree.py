@@ -18,13 +18,14 @@ Follow these rules when generating SQL:
   ``left.node == right.node`` tests whether two expressions are the same.
 - Build parts of a statement that are not expressions (``from``, ``order by``) with `clause`, which works like
   `sql` but adds no parentheses.
+- Build each call of an aggregate or window function with `aggregate`, which works like `clause`.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from datetime import date, datetime
 from decimal import Decimal
@@ -57,11 +58,13 @@ class Weight(NamedTuple):
         size: The number of tokens after macro expansion.
         calls_python: Whether the node calls a Python function.
         has_query: Whether the node contains a subquery.
+        has_aggregate: Whether the node contains a call of an aggregate or window function.
     """
 
     size: int = 1
     calls_python: bool = False
     has_query: bool = False
+    has_aggregate: bool = False
 
     @property
     def is_heavy(self) -> bool:
@@ -107,7 +110,7 @@ class Node:
                 yield from operand.walk()
 
     def is_from_pattern(self, pattern: str) -> bool:
-        """Return whether this node is a `Template` that `sql` or `clause` created from ``pattern``."""
+        """Return whether this node is a `Template` that was created from ``pattern``."""
         return isinstance(self, Template) and self.pattern.text == pattern
 
     def rewritten(self, rule: Callable[[Node], Node]) -> Node:
@@ -151,7 +154,7 @@ def _sum_weights(
     ``names_heavy`` is true, an expensive operand counts only once, because the SQL evaluates it once and
     refers to it by name.
     """
-    size, calls_python, has_query = own
+    size, calls_python, has_query, has_aggregate = own
     for operand, count in zip(operands, uses, strict=True):
         if isinstance(operand, Node):
             weight = operand.weight
@@ -161,7 +164,8 @@ def _sum_weights(
                 size += weight.size * count
             calls_python |= weight.calls_python
             has_query |= weight.has_query
-    return Weight(size, calls_python, has_query)
+            has_aggregate |= weight.has_aggregate
+    return Weight(size, calls_python, has_query, has_aggregate)
 
 
 @dataclass(slots=True, unsafe_hash=True, repr=False)
@@ -255,7 +259,7 @@ class _Function(Node):
 
     def _compute_weight(self) -> Weight:
         shape = self._shape
-        own = Weight(shape.size, shape.calls_python, shape.has_query)
+        own = Weight(shape.size, shape.calls_python, shape.has_query, shape.is_aggregate)
         return _sum_weights(own, self.operands, shape.uses, names_heavy=shape.repeats)
 
     def _render(self) -> str:
@@ -280,16 +284,32 @@ def pass_to_lambda(node: Node, arguments: Sequence[Node]) -> Node | None:
 
     Arguments are matched by object identity. Return None if the body would contain a subquery.
     """
+    # DuckDB fails on a lambda whose body has an aggregate that contains another lambda. It computes every
+    # aggregate before the expression around it anyway, so passing them as arguments changes no result.
+    aggregates = _find_aggregates(node, skipped={id(argument) for argument in arguments})
+    passed = list({id(each): each for each in (*arguments, *aggregates)}.values())
+
     # The arguments become the fields of a row. The variable for that row is named after their SQL, so that
     # equal expressions get equal nodes, and nested lambdas do not hide each other's variables.
-    row = comma_list(arguments)
+    row = comma_list(passed)
     variable = f"it_{crc32(str(row).encode()):08x}"
-    fields = {id(argument): sql("{}[{}]", variable, at) for at, argument in enumerate(arguments, 1)}
+    fields = {id(argument): sql("{}[{}]", variable, at) for at, argument in enumerate(passed, 1)}
     body = node.replaced(fields)
 
     if body.weight.has_query:
         return None
     return sql("list_transform([row({})], lambda {}: {})[1]", row, variable, body)
+
+
+def _find_aggregates(node: Node, skipped: Set[int]) -> Iterator[Node]:
+    """Yield the outermost aggregates below ``node``, outside the nodes whose ``id()`` is ``skipped``."""
+    for operand in node.operands:
+        if not isinstance(operand, Node) or not operand.weight.has_aggregate or id(operand) in skipped:
+            continue
+        if isinstance(operand, Template) and operand.pattern.shape.is_aggregate:
+            yield operand
+        else:
+            yield from _find_aggregates(operand, skipped)
 
 
 def _is_heavy_and_repeated(operand: Node | str | int, uses: int) -> bool:
@@ -381,15 +401,15 @@ class Pattern:
 
     __slots__ = ("function", "is_atom", "placeholders", "shape", "start", "text")
 
-    def __init__(self, text: str, *, is_clause: bool) -> None:
+    def __init__(self, text: str, *, is_clause: bool, is_aggregate: bool = False) -> None:
         self.text = text
         self.start, self.placeholders = _parse_pattern(text, is_clause=is_clause)
         self.is_atom = is_clause or _is_atom(text)
 
         self.shape = _compute_pattern_shape(self.start, self.placeholders)
-        if is_clause or _AGGREGATE.search(text):
+        if is_clause:
             # Neither a clause nor an aggregate can be the body of a lambda.
-            self.shape = self.shape._replace(repeats=False)
+            self.shape = self.shape._replace(repeats=False, is_aggregate=is_aggregate)
 
         whole_call = None if is_clause else _CALL.fullmatch(text)
         self.function = "" if whole_call is None else whole_call["name"]
@@ -465,6 +485,7 @@ def _is_atom(text: str) -> bool:
 
 _expression: Final = cache(partial(Pattern, is_clause=False))
 _clause: Final = cache(partial(Pattern, is_clause=True))
+_aggregate: Final = cache(partial(Pattern, is_clause=True, is_aggregate=True))
 
 
 @cache
@@ -509,6 +530,11 @@ def clause(pattern: str, /, *operands: Operand, **named: Operand) -> Node:
     return Template(_clause(pattern), _nodes(operands))
 
 
+def aggregate(pattern: str, /, *operands: Operand) -> Node:
+    """Build a call of an aggregate or window function. Like `clause`, this never adds parentheses."""
+    return Template(_aggregate(pattern), _nodes(operands))
+
+
 def call(name: str, *operands: Operand) -> Node:
     """Build a call of the DuckDB function or macro ``name``."""
     return Call(name, _nodes(operands))
@@ -550,14 +576,6 @@ _TOKEN: Final = re.compile(
     r"'(?>(?:[^']|'')*)'|\"(?>(?:[^\"]|\"\")*)\"|(?P<open>\w*\()|(?P<close>\))|(?P<comma>,)|\w+|\S"
 )
 """The pattern for one token: a quoted text, ``name(`` or ``(``, ``)``, a comma, a word or another sign."""
-_AGGREGATE: Final = re.compile(
-    r"\b(?:any_value|arg_m\w+|avg|bool_\w+|count|first|grouping|json_group\w+|list|max|min|string_agg|sum)\("
-    r"|\bover\b"
-)
-"""The pattern that matches calls of aggregate and window functions.
-
-Their arguments are evaluated for many rows, so they cannot be evaluated once and passed to a lambda.
-"""
 
 
 MAX_SIZE: Final = 150_000
@@ -576,6 +594,7 @@ class Shape(NamedTuple):
         repeats: Whether some operand appears more than once and could instead be evaluated once in a lambda.
         calls_python: Whether the SQL calls a Python function.
         has_query: Whether the SQL contains a subquery.
+        is_aggregate: Whether the SQL is a call of an aggregate or window function.
     """
 
     size: int
@@ -583,6 +602,7 @@ class Shape(NamedTuple):
     repeats: bool
     calls_python: bool
     has_query: bool
+    is_aggregate: bool = False
 
 
 @cache

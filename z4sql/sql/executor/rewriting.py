@@ -14,7 +14,7 @@ from typing import Final
 from sqlglot import exp
 
 from z4sql.mysql.lowering.functions.aggregates import AVERAGE, COUNT_ROWS, COUNT_VALUES, SUM, SUM_OF_WHOLE
-from z4sql.mysql.lowering.tree import Call, Column, Constant, Node, Template, call, sql
+from z4sql.mysql.lowering.tree import Call, Column, Constant, Node, Template, aggregate, call
 from z4sql.mysql.lowering.typed import to_local
 from z4sql.mysql.parser.nodes import aggregates
 from z4sql.mysql.values.temporal import fixed_offset_us, transitions
@@ -235,14 +235,14 @@ def _weight_aggregate(node: Node) -> Node:
     """Make a COUNT, or a SUM of whole numbers, count each row as often as its `ROWS` column specifies."""
     rows = Column("", ROWS)
     if node.is_from_pattern(COUNT_ROWS):
-        return sql("coalesce(sum({}), 0)::bigint", rows)
+        return aggregate("coalesce(sum({}), 0)::bigint", rows)
 
     # The empty operands exclude an aggregate that has DISTINCT or a window.
     match node.operands:
         case ("", value, "") if node.is_from_pattern(COUNT_VALUES):
-            return sql("coalesce(sum({}) filter (where {} is not null), 0)::bigint", rows, value)
+            return aggregate("coalesce(sum({}) filter (where ({}) is not null), 0)::bigint", rows, value)
         case ("", value, "") if node.is_from_pattern(SUM_OF_WHOLE):
-            return sql("sum({}::hugeint * {})", value, rows)
+            return aggregate("sum(({})::hugeint * {})", value, rows)
     return node
 
 

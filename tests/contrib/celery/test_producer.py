@@ -138,6 +138,7 @@ def test_timeouts_of_a_failing_delay_add_up_to_less_than_ten_seconds(
     if is_connected:
         add.delay(1, 2)
     now_s = 0.0
+    timeouts_s = []
 
     def sleep(duration_s: float) -> None:
         nonlocal now_s
@@ -146,6 +147,7 @@ def test_timeouts_of_a_failing_delay_add_up_to_less_than_ten_seconds(
     def time_out(cluster: Cluster, rpc: Rpc, request: Any, response: Any, timeout_s: float) -> Any:
         if has_peer and rpc in (Rpc.GET_CLUSTER_ID, Rpc.GET_NAMESPACE):
             return response()
+        timeouts_s.append(timeout_s)
         sleep(timeout_s)
         raise Unavailable("no leader")
 
@@ -156,9 +158,10 @@ def test_timeouts_of_a_failing_delay_add_up_to_less_than_ten_seconds(
     monkeypatch.setattr("kombu.utils.functional.time", clock.monotonic)
     for _ in range(10):
         started_s = now_s
-        with pytest.raises(OperationalError):
+        with pytest.raises(OperationalError) as raised:
             add.delay(1, 2)
         assert now_s - started_s < 9.5
+        assert ("waited only briefly" in str(raised.value)) == (timeouts_s[-1] < 1)
 
 
 def test_first_delay_waits_for_the_timeout_of_the_url(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -161,7 +161,10 @@ class Cluster:
             if error.reason == "STORE_FULL" or (error.reason == "DISK_LOW" and sets_keys):
                 # kombu would treat `Overloaded` as a lost connection, and reconnect until keys are deleted.
                 raise QuotaExceeded(str(error), reason=error.reason) from None
-            if not is_outage:
+            if is_outage:
+                # Celery reports only the last error, whose short timeout would look like the cause.
+                error.args = (f"an earlier call has just failed, so this one waited only briefly: {error}",)
+            else:
                 self._outage_until_s[self._endpoint] = time.monotonic() + _OUTAGE_S
             raise
 

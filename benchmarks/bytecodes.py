@@ -4,9 +4,8 @@ The peers share the main thread, and the real client runs in other threads. The 
 advances by a fixed time per task, so the counts do not depend on the speed or the load of the machine. SQL is
 disabled. This benchmark needs Linux and a C compiler.
 
-Each count is compared with the one in ``bytecodes.json`` for the same version of Python. A difference is
-reported, but is no failure. Find the cause of an increase, or, after a change that is meant to alter the
-counts, record them with ``--update``.
+Each count is compared with the one in ``bytecodes.json``. A difference is reported, but is no failure. Find
+the cause of an increase, or, after a change that is meant to alter the counts, record them with ``--update``.
 """
 
 from __future__ import annotations
@@ -46,7 +45,6 @@ from z4sql.server.peer import Peer
 
 _CLOCK_SOURCE = Path(__file__).with_name("virtual_clock.c")
 _RECORDED = Path(__file__).with_suffix(".json")
-_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 _BATCH_TASKS = 200
 _BACKLOG_TASKS = 500
 _KEY_WRITERS = 200
@@ -341,8 +339,8 @@ async def _start_peers(directory: Path, meter: Meter) -> tuple[str, str]:
 
 async def _count(options: argparse.Namespace, directory: Path) -> None:
     random.seed(0)
-    meter, by_python = Meter(), json.loads(_RECORDED.read_text())
-    recorded = by_python.setdefault(_PYTHON, {})
+    meter = Meter()
+    recorded = json.loads(_RECORDED.read_text())
     threading.settrace(meter.other_threads.trace)
     leader, follower = await _start_peers(directory, meter)
     sys.settrace(meter.peers.trace)
@@ -358,7 +356,7 @@ async def _count(options: argparse.Namespace, directory: Path) -> None:
             profile.print_per_task(title, tasks, options.top, recorded.get(title))
             recorded[title] = round(profile.bytecodes.total() / tasks)
     if options.update:
-        _RECORDED.write_text(json.dumps(by_python, indent=2) + "\n")
+        _RECORDED.write_text(json.dumps(recorded, indent=2) + "\n")
     sys.stdout.flush()
     # The parent process deletes the data, so the peers need no shutdown.
     os._exit(0)

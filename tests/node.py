@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 
-OLDEST_VERSION = 18
+OLDEST_VERSION = 26
 
 
 def _find_node() -> str | None:

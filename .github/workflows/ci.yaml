@@ -21,12 +21,6 @@ jobs:
       matrix:
         # These are the targets of .ci/run, and the test of the container image.
         target: [test, lint, test-system, test-compose]
-        # The oldest supported version, and the version of the container image.
-        python: ["3.11", "3.14"]
-        exclude:
-          - {target: test-compose, python: "3.11"}
-          # mypy checks against 3.11, so it needs the packages of that version.
-          - {target: lint, python: "3.14"}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -34,10 +28,13 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: make ${{ matrix.target }} PYTHON=python${{ matrix.python }}
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
+      - run: make ${{ matrix.target }}
 
   arm64-image:
     runs-on: ubuntu-24.04-arm
@@ -46,10 +43,10 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: make test-compose PYTHON=python3.14
+      - run: make test-compose
 
   macos:
     runs-on: macos-15
@@ -60,7 +57,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make demo ARGS=--once
@@ -79,7 +76,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install --constraint constraints.txt "./clients/python[celery,django]"
       - uses: Vampire/setup-wsl@v6
         with:
@@ -89,7 +86,8 @@ jobs:
       - name: Check the client and the workers
         shell: wsl-bash {0}
         run: |
-          python3 -m venv /opt/z4
+          python3 -m venv /opt/uv && /opt/uv/bin/pip install uv
+          /opt/uv/bin/uv venv --seed /opt/z4
           /opt/z4/bin/pip install --constraint constraints.txt .
           (cd /tmp && exec /opt/z4/bin/z4 dev) &
           trap 'kill $!' EXIT
@@ -103,7 +101,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make docs

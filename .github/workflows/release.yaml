@@ -43,7 +43,7 @@ jobs:
       # A release uses no cache, because other runs can write to it.
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}
       - uses: actions/upload-artifact@v4
         with:

@@ -1,6 +1,5 @@
-"""From Python 3.14 on, an annotation may name a type that only a type checker imports."""
+"""An annotation may name a type that only a type checker imports."""
 
-import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -9,8 +8,6 @@ from z4sql.client.serialization.serializer import Serializer
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
 
 
 def test_deferred_annotation_behaves_like_a_quoted_one() -> None:

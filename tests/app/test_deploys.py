@@ -9,13 +9,12 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, TypedDict
 from urllib.request import urlopen
 
 import pymysql
 import pytest
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, create_model, model_validator
-from typing_extensions import TypedDict
 
 from tests.app.workers import PATIENCE, working
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for

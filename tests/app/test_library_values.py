@@ -12,7 +12,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -35,7 +35,6 @@ from kombu.exceptions import EncodeError
 from kombu.serialization import dumps
 from pydantic import Base64Bytes, BaseModel, HttpUrl
 from starlette.datastructures import QueryParams
-from typing_extensions import TypedDict
 
 from tests.app.round_trips import REJECTIONS, USES, build, transfer
 from tests.app.values import snapshot

@@ -377,7 +377,7 @@ async def test_node_client_manages_reminders_and_its_mistakes_are_rejected(
     cluster: TestCluster, guide: Any, tmp_path: Path
 ) -> None:
     if NODE is None or not (TYPESCRIPT / "node_modules" / "@grpc" / "proto-loader").exists():
-        pytest.skip("Node.js 18, or gRPC in clients/typescript/node_modules, is not installed")
+        pytest.skip("Node.js 26, or gRPC in clients/typescript/node_modules, is not installed")
     now = cluster.clock.now().replace(microsecond=0)
     (block,) = RECIPES.find_examples("js")
     program = block.code.replace("127.0.0.1:6355", cluster.address) + NODE_PROGRAM

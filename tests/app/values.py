@@ -3,10 +3,9 @@
 from dataclasses import dataclass
 from datetime import datetime, time
 from enum import Enum, IntEnum, StrEnum
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, RootModel, computed_field
-from typing_extensions import TypedDict
 
 T = TypeVar("T")
 

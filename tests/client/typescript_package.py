@@ -16,7 +16,7 @@ def install_package(directory: Path) -> None:
     compiler = TYPESCRIPT / "node_modules" / ".bin" / "tsc"
     # An interrupted download can leave an incomplete compiler.
     if not compiler.exists() or subprocess.run([compiler, "--version"], capture_output=True).returncode:
-        pytest.skip("Node.js 18, or the compiler in clients/typescript/node_modules, is not installed")
+        pytest.skip("Node.js 26, or the compiler in clients/typescript/node_modules, is not installed")
     # Packing compiles into the source directory, and test modules run concurrently.
     source = shutil.copytree(
         TYPESCRIPT, directory / "source", ignore=shutil.ignore_patterns("node_modules", "dist")

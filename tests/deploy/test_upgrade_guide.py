@@ -24,14 +24,14 @@ INSTALL = GUIDE.find_block("pip install").code
 SWITCH = GUIDE.find_block("systemctl stop").code
 CHECK = GUIDE.find_block("member list").code
 INSTALL_AS_DIRECTORY = """
-git checkout COMMIT && sudo python3 -m venv /opt/z4 && sudo /opt/z4/bin/pip install -c constraints.txt .
+git checkout COMMIT && sudo python3.14 -m venv /opt/z4 && sudo /opt/z4/bin/pip install -c constraints.txt .
 """
-"""The commands of the guide of 0.11.0."""
+"""The commands of the guide of 0.11.0, which installs into a directory instead of behind a link."""
 
 STAND_INS = {
     "sudo": 'exec "$@"',
     # The new environment finds the dependencies in that of the tests, so pip installs only z4.
-    "python3": f"""
+    "python3.14": f"""
         {shlex.quote(sys.executable)} "$@"
         for site in "$3"/lib/python*/site-packages; do
             echo {shlex.quote(sysconfig.get_path("purelib"))} > "$site/dependencies.pth"

@@ -30,7 +30,7 @@ pytestmark = [
     pytest.mark.system,
     pytest.mark.skipif(
         not (NODE and (MODULES / "@grpc").exists()),
-        reason="Node.js 18, or gRPC in clients/typescript/node_modules, is not installed",
+        reason="Node.js 26, or gRPC in clients/typescript/node_modules, is not installed",
     ),
 ]
 

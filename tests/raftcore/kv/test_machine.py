@@ -219,13 +219,13 @@ def test_machine_matches_the_model_for_every_table_and_log_batching(log, data, t
         machine = KvMachine(kind(directory), BOUNDS)
         at = machine.open()
         while at < len(entries):
-            size = data.draw(st.integers(1, len(entries) - at), "slice")
+            size = data.draw(st.integers(1, len(entries) - at), label="slice")
             responses = machine.apply(entries[at : at + size])
             assert [[WriteResult.FromString(each) for each in some] for some in responses] == expected[
                 at : at + size
             ]
             at += size
-            if data.draw(st.booleans(), "restart"):
+            if data.draw(st.booleans(), label="restart"):
                 durable = machine.sync()
                 assert not any(expected[durable:at]), "entries with commands are durable"
                 machine.close()

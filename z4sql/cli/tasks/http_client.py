@@ -217,7 +217,7 @@ def _load_tls(options: argparse.Namespace) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=options.endpoint_ca)
         context.sslsocket_class = _TlsSocket
         if options.endpoint_ca:
-            # Since Python 3.13, this flag rejects the CAs that OpenSSL creates by default.
+            # This flag rejects the CAs that OpenSSL creates by default.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if options.endpoint_cert:
             flags = "--endpoint-cert or --endpoint-key"

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Iterable
 from contextlib import AsyncContextDecorator, ContextDecorator
-from importlib import import_module
 from typing import Any, TypeVar
+
+from annotationlib import Format
 
 T = TypeVar("T")
 
 
 def read_signature(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return the signature of `function`, even if its annotations name types that do not exist yet."""
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        options["annotation_format"] = import_module("annotationlib").Format.FORWARDREF
-    return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 def is_generator(function: object) -> bool:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import inspect
 import json
-import sys
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from functools import lru_cache, partial
 from types import GenericAlias, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Self, get_args, get_origin, get_type_hints
+
+from annotationlib import Format, get_annotations
 
 from z4sql.client.errors import PublicText
 from z4sql.client.runtime.hook_checks import read_signature
@@ -270,13 +271,7 @@ def build_result_serializer(function: Callable[..., object], *, is_confidential:
 
 def _resolve_return(function: Callable[..., object], name: str) -> Any:
     """Return the return annotation of `function`, even if those of its parameters cannot be resolved."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format, get_annotations
-
-        annotations = get_annotations(function, format=Format.FORWARDREF)
-    else:
-        annotations = getattr(function, "__annotations__", {})
-
+    annotations = get_annotations(function, format=Format.FORWARDREF)
     holder = SimpleNamespace(__annotations__={"return": annotations.get("return", Any)})
     try:
         hint = get_type_hints(holder, getattr(function, "__globals__", {}), include_extras=True)["return"]

@@ -7,7 +7,7 @@ has only the classes and the code locations of the original.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from traceback import walk_tb
 from types import FunctionType, TracebackType
@@ -53,9 +53,8 @@ def conceal_error(error: BaseException, copies: dict[int, BaseException] | None 
     # The new class has the original's name, but none of the application's code.
     base = next((base for base in _BASES if issubclass(kind, base)), Exception)
     attributes = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    copy_class = type(kind.__name__, (base,), attributes)
+    copy_class: Callable[..., BaseException] = type(kind.__name__, (base,), attributes)
 
-    copy: BaseException
     if isinstance(error, BaseExceptionGroup):
         copy = copy_class(text, [conceal_error(member, copies) for member in error.exceptions])
     elif isinstance(error, Sleep):

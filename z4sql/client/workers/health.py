@@ -67,10 +67,10 @@ class LoopProbe:
     def find_blocker(self) -> AttemptState | None:
         """Return the attempt whose code, or whose subtask, the loop is running, if that can be determined."""
         task = asyncio.current_task(self.loop)
-        if task is not None and hasattr(task, "get_context"):
+        if task is not None:
             return _find_state(task.get_context())
 
-        # A plain callback has no task, and Python 3.11 does not expose the context of a task.
+        # A plain callback has no task.
         frame = sys._current_frames().get(self._thread_id)  # noqa: TID251
         while frame is not None:
             if frame.f_code is asyncio.Handle._run.__code__:
@@ -217,8 +217,7 @@ class HealthMonitor:
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            # Python 3.11 logs an error if this task is canceled when the worker stops.
-            with suppress(OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError):
+            with suppress(OSError, EOFError, asyncio.LimitOverrunError):
                 async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                     await reader.readuntil(b"\r\n\r\n")
 

@@ -573,7 +573,7 @@ MACROS: Final = Path(__file__).with_name("macros.sql").read_text()
 """The SQL script that defines z4's macros in DuckDB."""
 _DEFINITION: Final = re.compile(r"create or replace macro (\w+)\(([^)]*)\) as (.*);$", re.MULTILINE)
 _TOKEN: Final = re.compile(
-    r"'(?>(?:[^']|'')*)'|\"(?>(?:[^\"]|\"\")*)\"|(?P<open>\w*\()|(?P<close>\))|(?P<comma>,)|\w+|\S"
+    r"'(?:[^']|'')*+'|\"(?:[^\"]|\"\")*+\"|(?P<open>\w*\()|(?P<close>\))|(?P<comma>,)|\w+|\S"
 )
 """The pattern for one token: a quoted text, ``name(`` or ``(``, ``)``, a comma, a word or another sign."""
 

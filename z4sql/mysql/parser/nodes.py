@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import reduce
-from typing import Final
+from typing import Final, cast
 
 from sqlglot import exp
 
@@ -121,6 +121,11 @@ def aggregates(query: exp.Select, *, ordered: bool = True) -> bool:
     return any(has_aggregate(part) for part in parts if part is not None)
 
 
+def list_children(node: exp.Expression) -> list[exp.Expression]:
+    """Return the children of ``node``. sqlglot declares a wider type than the parser produces."""
+    return cast("list[exp.Expression]", list(node.iter_expressions()))
+
+
 def has_aggregate(node: exp.Expression) -> bool:
     """Return whether ``node`` contains an aggregate call, excluding subqueries and window functions."""
     if isinstance(node, exp.Query):
@@ -129,10 +134,10 @@ def has_aggregate(node: exp.Expression) -> bool:
         return True
 
     children: list[exp.Expression] = []
-    for child in node.iter_expressions():
+    for child in list_children(node):
         if isinstance(node, exp.Window) and child is node.this:
             # In `SUM(a) OVER w`, SUM is not an aggregate, but its arguments and its window may contain one.
-            children.extend(child.iter_expressions())
+            children += list_children(child)
         else:
             children.append(child)
     return any(has_aggregate(child) for child in children)

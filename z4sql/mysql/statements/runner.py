@@ -80,7 +80,6 @@ async def run_in_thread(
             return work(*arguments, **named)
 
     try:
-        # In Python 3.11, `asyncio.wait_for` would lose a KILL that coincides with the result.
         async with asyncio.timeout(timed.remaining_s):
             return await asyncio.to_thread(run)
     except TimeoutError:

@@ -7,7 +7,6 @@ A backup is a zstd-compressed tar archive that `tar --zstd -x` can unpack. It co
 from __future__ import annotations
 
 import json
-import sys
 import tarfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import nullcontext
@@ -16,10 +15,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import IO, BinaryIO, Final
 
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
+from compression import zstd
 
 _INFO: Final = "backup.json"
 _SUMS: Final = "SHA256SUMS"

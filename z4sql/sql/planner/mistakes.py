@@ -12,7 +12,7 @@ from z4sql.mysql.binder.bind import get_column
 from z4sql.mysql.binder.expression_types import Types
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.errors import SqlError
-from z4sql.mysql.parser.nodes import COMPARISONS, function_name, strip_parentheses
+from z4sql.mysql.parser.nodes import COMPARISONS, function_name, list_children, strip_parentheses
 from z4sql.mysql.values.json_paths import path_legs
 from z4sql.mysql.values.types import Kind, TableDefinition
 from z4sql.mysql.values.warnings import truncate_for_message
@@ -105,7 +105,7 @@ def _check_keyword_case(node: exp.Expression) -> Iterator[str]:
     if not isinstance(node, (exp.JSONArrayContains, exp.Like)) and function_name(node) not in _SEARCHES:
         return
 
-    operands = [strip_parentheses(operand) for operand in node.iter_expressions()]
+    operands = [strip_parentheses(operand) for operand in list_children(node)]
     if not any(_is_column(operand, "keywords") for operand in operands):
         return
 
@@ -124,7 +124,7 @@ def _check_json_as_text(node: exp.Expression) -> Iterator[str]:
         return
 
     is_pattern = is_regexp or isinstance(node, exp.Like)
-    operands = node.expressions[:2] if is_regexp else list(node.iter_expressions())
+    operands = node.expressions[:2] if is_regexp else list_children(node)
     for operand in map(_resolve, operands[:2]):
         found = _find_json(operand, _MAX_WRAPPERS)
         if found is None:
@@ -191,7 +191,7 @@ def _find_json(node: exp.Expression, max_depth: int) -> tuple[exp.Expression, st
         return None
 
     # `node` may be a string function of a JSON value, as in LOWER(metadata->'$.user').
-    for operand in map(strip_parentheses, node.iter_expressions()):
+    for operand in map(strip_parentheses, list_children(node)):
         # A search within the columns of derived tables could take an exponential time.
         remaining_depth = 0 if get_column(operand) else max_depth - 1
         found = _find_json(_resolve(operand), remaining_depth)
@@ -299,7 +299,7 @@ def _find_key_of_nested_path(paths: Sequence[exp.Expression]) -> str | None:
 
 def _mistypes_metadata(node: exp.Expression) -> bool:
     """Return whether ``node`` compares metadata as JSON with a number or a boolean."""
-    operands = [strip_parentheses(operand) for operand in node.iter_expressions()]
+    operands = [strip_parentheses(operand) for operand in list_children(node)]
     name = function_name(node)
 
     # metadata->'$.count' = 7

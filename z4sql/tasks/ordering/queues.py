@@ -190,8 +190,7 @@ class Queue:
         if not value:
             return 0
 
-        arrival_number: int
-        _, _, _, arrival_number = WAITING_VALUE.unpack(value)
+        arrival_number: int = WAITING_VALUE.unpack(value)[3]
         return arrival_number
 
     def find_last(self, store: Store) -> bytes:

@@ -23,7 +23,7 @@ from z4sql.sql.planner.mistakes import find_mistakes
 from z4sql.sql.planner.planner import Planner
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask
 
-pytestmark = [pytest.mark.system, pytest.mark.skipif(NODE is None, reason="Node.js 18 is not installed")]
+pytestmark = [pytest.mark.system, pytest.mark.skipif(NODE is None, reason="Node.js 26 is not installed")]
 MODULES = Path(__file__).parents[4] / "z4sql" / "server" / "web" / "console"
 NOW = "2026-12-24T08:30:00Z"
 

@@ -95,7 +95,8 @@ function matchedValuesTable(selection, tasks) {
     return [...new Set(values)].filter(Boolean).join(", ") || "(empty)";
   };
 
-  const groups = [...groupBy(tasks, describe)].sort(([, one], [, other]) => other.length - one.length);
+  const groups = [...Map.groupBy(tasks, describe)].sort(([, one], [, other]) => other.length - one.length);
+  /** @type {(string | HTMLElement)[][]} */
   const rows = groups.slice(0, MAX_LISTED_VALUES).map(([text, members]) => [text, formatCount(members.length)]);
   const others = groups.slice(MAX_LISTED_VALUES);
   const otherTasks = others.reduce((sum, [, members]) => sum + members.length, 0);
@@ -109,16 +110,9 @@ function matchedValuesTable(selection, tasks) {
   );
 }
 
-// This is `Map.groupBy`, which Node.js 20 lacks. The tests run the export in Node.js.
-function groupBy(items, keyOf) {
-  const groups = new Map(items.map((item) => [keyOf(item), []]));
-  for (const item of items) groups.get(keyOf(item)).push(item);
-  return groups;
-}
-
 // Split tasks into batches by namespace and state, so that the peer can skip tasks whose state has since changed.
 function splitIntoBatches(tasks, limit) {
-  const groups = groupBy(tasks, ({ namespace, state }) => JSON.stringify([namespace, state]));
+  const groups = Map.groupBy(tasks, ({ namespace, state }) => JSON.stringify([namespace, state]));
   const batches = [];
   for (const group of groups.values()) {
     for (let start = 0; start < group.length; start += limit) batches.push(group.slice(start, start + limit));
@@ -168,9 +162,9 @@ function orderCallbacksLast(tasks) {
   const awaitedBatch = (task) => qualify(task, task.after_batch);
 
   // This is a topological sort (Kahn's algorithm). It starts with the tasks that wait for none of `tasks`.
-  const callbacks = groupBy(tasks, awaitedBatch);
+  const callbacks = Map.groupBy(tasks, awaitedBatch);
   const batchedTasks = tasks.filter(({ batch }) => batch);
-  const unplaced = groupBy(batchedTasks, ownBatch);
+  const unplaced = Map.groupBy(batchedTasks, ownBatch);
   const ordered = new Set(tasks.filter((task) => !unplaced.has(awaitedBatch(task))));
 
   // The loop also visits the callbacks that it adds.
@@ -195,14 +189,15 @@ function orderCallbacksLast(tasks) {
 export function planCalls(change, tasks) {
   if (change !== "cancel" && change !== "purge") return splitIntoBatches(tasks, CHANGE_BATCH_SIZE);
 
-  const stageOf = ({ state, after_batch, batch_result, group_name }) => {
+  const stageOf = (task) => {
+    const { state, after_batch, batch_result, group_name } = task;
     if (state === "leased") return "leased";
     if (state !== "scheduled") return "other";
     if (after_batch && !batch_result) return "callback";
     if (group_name) return "group";
     return "other";
   };
-  const stages = groupBy(tasks, stageOf);
+  const stages = Map.groupBy(tasks, stageOf);
   const tasksIn = (stage) => stages.get(stage) ?? [];
 
   const callbacks = orderCallbacksLast(tasksIn("callback")).reverse();
@@ -221,7 +216,7 @@ export function planCalls(change, tasks) {
 // Split tasks into rounds, in each of which the tasks with the same key have one namespace.
 function splitIntoRounds(tasks, keyOf) {
   const rounds = [];
-  for (const sequence of groupBy(tasks, keyOf).values()) {
+  for (const sequence of Map.groupBy(tasks, keyOf).values()) {
     // A call changes one namespace, so a change of namespace within a sequence starts the next round.
     let round = -1;
     for (const [index, task] of sequence.entries()) {

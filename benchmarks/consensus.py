@@ -102,7 +102,7 @@ async def find_leader(nodes: Sequence[Node]) -> Node:
                 async with KvClient([node.address], timeout_s=0.5) as client:
                     try:
                         info = await client.info(node.address)
-                    except (KvError, OutcomeUnknown):
+                    except KvError, OutcomeUnknown:
                         continue
                 if info.id and info.id == info.leader_id:
                     return node

@@ -39,7 +39,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import pymysql
 import pymysql.cursors
@@ -123,7 +123,7 @@ IDLE_TIMEOUT_S: Final = 600.0
 FROM_2030: Final = " AND deliver_at >= '2030-01-01' AND deliver_at < '2040-01-01'"
 FULL: Final = f"SELECT namespace, id, deliver_at, metadata FROM tasks WHERE {RANGE}"
 
-Connection: TypeAlias = "pymysql.connections.Connection[pymysql.cursors.Cursor]"
+type Connection = pymysql.connections.Connection[pymysql.cursors.Cursor]
 
 
 @dataclass(slots=True)

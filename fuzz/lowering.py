@@ -46,7 +46,7 @@ def run_input(data: bytes) -> None:
         text = generate_sql(data)
         context = StatementContext(NOW_US)
         bound = bind(parse(text), _catalog, context.database)
-    except (SqlError, RecursionError):
+    except SqlError, RecursionError:
         return
     with suppress(SqlError, RecursionError, EngineNeeded):
         Planner(bound, text, context).plan(context)

@@ -130,7 +130,7 @@ async def _run_session(sent: bytes, choice: int) -> None:
         writer.write_eof()
         async with asyncio.timeout(_TIMEOUT_S):
             response = await reader.read(-1)
-    except (ConnectionError, asyncio.IncompleteReadError):
+    except ConnectionError, asyncio.IncompleteReadError:
         return
     finally:
         writer.close()

@@ -169,7 +169,7 @@ class Http2Engine:
         """
         try:
             self._connection.send_response(stream, headers, end_stream=end_stream)
-        except (ngh2.StreamUnavailableError, ngh2.ConnectionStateError):
+        except ngh2.StreamUnavailableError, ngh2.ConnectionStateError:
             return False  # `Observer.on_closed` will be called shortly.
         return True
 

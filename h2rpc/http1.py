@@ -599,5 +599,5 @@ def _socket_send_counts(transport: asyncio.Transport) -> tuple[int, int] | None:
         tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _ACKED_AT + _ACKED.size)
         (acked_bytes,) = _ACKED.unpack_from(tcp_info, _ACKED_AT)
         return waiting_bytes, acked_bytes
-    except (OSError, struct.error):  # QEMU's user mode returns only four bytes of TCP_INFO.
+    except OSError, struct.error:  # QEMU's user mode returns only four bytes of TCP_INFO.
         return None

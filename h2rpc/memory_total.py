@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
-
-Holder = TypeVar("Holder", bound=Hashable)
 
 
-class MemoryTotal(Generic[Holder]):
+class MemoryTotal[Holder: Hashable]:
     """A limit on the sum of many buffers, which evicts the one that has gone longest without progress.
 
     A holder that has made progress calls `release`, and then `add` for the memory that it still holds.

@@ -21,11 +21,9 @@ from contextvars import ContextVar
 from heapq import heapify, heappop, heappush
 from itertools import count
 from time import perf_counter, thread_time
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from h2rpc.pacer import Pacer
-
-T = TypeVar("T")
 
 _AUTHENTICATED_BUDGET_S: Final = 0.008
 _UNAUTHENTICATED_BUDGET_S: Final = 0.003
@@ -481,7 +479,7 @@ class ReadScheduler:
                     self._read_part(oldest, queue)
 
 
-class Metered(Generic[T]):
+class Metered[T]:
     """An awaitable that runs a request handler under the control of the `ReadScheduler`.
 
     It measures each step of the handler, which is the work between two suspensions. A step is postponed if
@@ -592,7 +590,7 @@ class Metered(Generic[T]):
 _current_call: ContextVar[Metered[Any] | None] = ContextVar("current_call", default=None)
 
 
-def call_task(part: Awaitable[T]) -> asyncio.Task[T]:
+def call_task[T](part: Awaitable[T]) -> asyncio.Task[T]:
     """Run `part` in a new asyncio task whose running time counts toward the current client's usage."""
     call = _current_call.get()
 

@@ -83,7 +83,7 @@ def raise_open_file_limit() -> None:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
             return
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # macOS reports no hard limit, but rejects values above kern.maxfilesperproc.
             wanted //= 2
             if wanted <= soft:

@@ -8,13 +8,10 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterable
-from typing import TypeVar
 
 import pytest
 from _pytest.mark import ParameterSet
 from hypothesis import HealthCheck, settings
-
-T = TypeVar("T")
 
 _LONG_TIMES = int(os.environ.get("Z4_EXAMPLES_TIMES", "0"))
 """The multiplier for repetitions in a long run, or 0 in a normal run."""
@@ -45,7 +42,7 @@ def examples(count: int, *unchecked: HealthCheck) -> settings:
     return settings(max_examples=repeats(count), suppress_health_check=checks)
 
 
-def sampled(
+def sampled[T](
     cases: Iterable[T], count: int, mark: pytest.MarkDecorator = pytest.mark.long
 ) -> list[T | ParameterSet]:
     """Return the cases for ``parametrize``, with `mark` on all but `count` evenly spaced ones."""

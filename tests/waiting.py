@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 HANG_TIMEOUT_S = 120
 """The timeout of every wait that only guards against a hang, in seconds."""
@@ -17,7 +14,7 @@ UNREACHED_TIMEOUT_S = 3600
 """A timeout or a delay that never elapses, in seconds. A test that waited for it would fail as a hang."""
 
 
-def wait_for(
+def wait_for[T](
     probe: Callable[[], T | None], description: str = "the condition", *, timeout_s: float = HANG_TIMEOUT_S
 ) -> T:
     """Poll `probe` until it returns a truthy value, and return that value.
@@ -35,7 +32,7 @@ def wait_for(
     return found
 
 
-async def until(
+async def until[T](
     probe: Callable[[], T | None], description: str = "the condition", *, timeout_s: float = HANG_TIMEOUT_S
 ) -> T:
     """Poll like `wait_for`, but on the event loop and by its clock, which may be virtual."""

@@ -14,13 +14,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from benchmarks.support.processes import read_tree_cpu_s
 from z4sql.client import Client, NewTask, TaskFailed
-
-Input = TypeVar("Input")
-Output = TypeVar("Output")
 
 TIMEOUT_S = 120.0
 Z4 = ("-m", "z4sql.cli.z4")
@@ -112,7 +109,9 @@ class Trial:
             peer_mib=max(map(_read_peak_mib, peer_after_s)),
         )
 
-    def time_calls(self, call: Callable[[Input], Output], inputs: Sequence[Input]) -> list[Output]:
+    def time_calls[Input, Output](
+        self, call: Callable[[Input], Output], inputs: Sequence[Input]
+    ) -> list[Output]:
         """Measure one call for each input, and return the results. The elapsed time is the calls' median."""
         results = []
         elapsed_s = []

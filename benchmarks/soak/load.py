@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pymysql
 
@@ -32,7 +32,6 @@ from benchmarks.soak.tasks import build_report, send_digest, send_message, to_da
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import AsyncClient, NotFound, PreconditionFailed, Z4Error
 
-T = TypeVar("T")
 Rows = Sequence[Sequence[Any]]
 
 _SOON_MS: Final = 2_000
@@ -148,7 +147,7 @@ class Writes:
                 await self._move(task.number, read_clock_ms() + 5 * _SOON_MS)
             else:
                 await self._cancel(task.number)
-        except (NotFound, PreconditionFailed):
+        except NotFound, PreconditionFailed:
             # If the task was lost instead of delivered, it remains overdue in the ledger.
             self._ledger.undo_move(task.number)
             self._ledger.counts["changes that came too late"] += 1
@@ -192,12 +191,12 @@ class Writes:
         await self._retry(partial(method, send_message.namespace, unique_key=key, request_id=request_id))
         self.recent.append(number)
 
-    async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, call: Callable[[], Awaitable[T]]) -> T:
         deadline_s = time.monotonic() + PATIENCE_S
         while True:
             try:
                 return await call()
-            except (NotFound, PreconditionFailed):
+            except NotFound, PreconditionFailed:
                 raise
             except Z4Error as error:
                 if time.monotonic() > deadline_s:

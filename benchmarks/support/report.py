@@ -15,12 +15,9 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from benchmarks.support.load import find_percentile_ms
 from benchmarks.support.processes import can_start_session
-
-Item = TypeVar("Item")
 
 _RATE_SUFFIX = "per second"
 
@@ -71,7 +68,7 @@ def describe_latencies(name: str, latencies_s: Sequence[float], *percents: float
     }
 
 
-def rotate(systems: Sequence[Item], passes: int) -> list[Item]:
+def rotate[Item](systems: Sequence[Item], passes: int) -> list[Item]:
     """Return `systems` once for each pass. The passes start at evenly spaced systems."""
     order: list[Item] = []
     for number in range(passes):

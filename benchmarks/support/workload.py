@@ -6,11 +6,8 @@ import itertools
 import json
 import random
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 from z4sql.proto import z4_pb2 as pb
-
-Item = TypeVar("Item")
 
 UNIQUE_ID = "#" * 32
 """A placeholder that `repeat_with_fresh_ids` replaces. It is as long as the Python client's request IDs."""
@@ -60,7 +57,7 @@ def repeat_with_fresh_ids(bodies: Iterable[bytes]) -> Iterator[bytes]:
     )
 
 
-def split(items: Iterable[Item], size: int) -> Iterator[list[Item]]:
+def split[Item](items: Iterable[Item], size: int) -> Iterator[list[Item]]:
     """Yield lists of `size` items. The last list may be shorter."""
     iterator = iter(items)
     while batch := list(itertools.islice(iterator, size)):

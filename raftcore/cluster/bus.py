@@ -216,7 +216,7 @@ class Bus:
             return _encode_response(_Outcome.DONE, result)
         except (CommandRejected, PayloadTooLarge) as error:
             return _encode_response(_Outcome.REJECTED, str(error).encode())
-        except (NotAccepted, ReadFailed):
+        except NotAccepted, ReadFailed:
             # The request had no effect, so the caller can try another host.
             leader = self._host.leader(shard)
             if leader is None or leader.name == self._host.config.name:

@@ -295,7 +295,7 @@ class RemoteHosts:
                         member.address, _REPLICAS_METHOD, request, _REPORT_TIMEOUT_S
                     )
                 return HostReplicas.decode(response)
-            except (Unreachable, PeerRejected, OutcomeUnknown):
+            except Unreachable, PeerRejected, OutcomeUnknown:
                 return None
 
         targets = list(members)

@@ -574,7 +574,7 @@ class Reconciler:
 
         try:
             found = await host.hello(parent.address, _HELLO_TIMEOUT_S)
-        except (Unreachable, PeerRejected):
+        except Unreachable, PeerRejected:
             return False
 
         # Another host may be using the address, so its identity must match.

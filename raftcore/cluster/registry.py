@@ -326,7 +326,7 @@ class Registry:
         """Return the registry's local state machine, or None if it is missing or unreadable."""
         try:
             machine = self._host.machine(self._shard)
-        except (NotLeader, ReadFailed):
+        except NotLeader, ReadFailed:
             return None
         assert isinstance(machine, KvMachine)
         return machine

@@ -182,6 +182,6 @@ class HostAdmission:
         """
         try:
             found = await self._context.transport.hello(member.address, _PROBE_TIMEOUT_S)
-        except (Unreachable, PeerRejected):
+        except Unreachable, PeerRejected:
             return False
         return found.name == member.name and found.process != request.process

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from typing import TypeVar
 
 import structlog
 
@@ -41,7 +40,6 @@ from raftcore.transport.base import HostInfo, Invitation, PeerRejected, Unreacha
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 
 _PROBE_TIMEOUT_S = 3.0
 _RETRY_S = 0.02
@@ -425,7 +423,7 @@ class Members:
                 try:
                     self._replica().change_membership(change, status.membership_index, resolver(changed))
                     return await changed
-                except (ChangePending, StaleMembership, NotCaughtUp):
+                except ChangePending, StaleMembership, NotCaughtUp:
                     pass
 
             await asyncio.sleep(_RETRY_S)
@@ -528,7 +526,7 @@ class _CatchUpTracker:
         return has_received_data or has_replicated or awaits_first_snapshot
 
 
-def resolver(future: asyncio.Future[T]) -> Callable[[T | RaftError], None]:
+def resolver[T](future: asyncio.Future[T]) -> Callable[[T | RaftError], None]:
     """Return a callback that completes ``future`` with a result, or fails it with a `RaftError`."""
 
     def done(outcome: T | RaftError) -> None:

@@ -141,7 +141,7 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
             raise DataLost(
                 f"the state has applied index {applied}, but the log starts after entry {min_applied}"
             )
-    except (Corrupt, DataLost):
+    except Corrupt, DataLost:
         machine.close()
         if directory is not None:
             replace_directory(links, directory)

@@ -192,7 +192,7 @@ class KvClient:
                         yield change
                     if changes.index:
                         from_index = changes.index + 1
-            except (grpc.aio.AioRpcError, Unavailable, NotTheLeader):
+            except grpc.aio.AioRpcError, Unavailable, NotTheLeader:
                 pass
 
             # The stream has ended or failed. Resume it at another node.

@@ -245,9 +245,7 @@ class KvShard:
                 case _:
                     raise BadRequest("request: must be get or scan")
 
-    async def watch(
-        self, prefix: bytes, from_index: int, timeout_s: float
-    ) -> AsyncGenerator[pb.Changes, None]:
+    async def watch(self, prefix: bytes, from_index: int, timeout_s: float) -> AsyncGenerator[pb.Changes]:
         """Yield changes to the keys with ``prefix`` until the caller or the host stops. See `WatchRequest`.
 
         The watch starts with a read barrier, so it reflects all writes that completed before the call.

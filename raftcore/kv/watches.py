@@ -226,7 +226,7 @@ class Watches:
                 inbox.end = reason
                 self._wakeups.submit(inbox.has_changes.set)
 
-    async def watch(self, prefix: bytes, from_index: int) -> AsyncGenerator[pb.Changes, None]:
+    async def watch(self, prefix: bytes, from_index: int) -> AsyncGenerator[pb.Changes]:
         """Yield changes to the keys with ``prefix`` indefinitely. See `WatchRequest`.
 
         If ``from_index`` is 0, the watch first lists the current keys in pages. Changes to keys that were

@@ -107,7 +107,7 @@ class RocksTable:
                 if value is not None:
                     yield key, value
 
-    def _stored(self, lo: bytes, hi: bytes) -> Generator[Row, None, None]:
+    def _stored(self, lo: bytes, hi: bytes) -> Generator[Row]:
         if self._store is not None:
             with closing(self._store.scan(lo, hi)) as rows:
                 yield from rows

@@ -117,7 +117,7 @@ async def verify_in_background(path: Path, *, is_scrub: bool = False) -> None:
 def _supports_direct_reads(file: Path) -> bool:
     try:
         os.close(os.open(file, os.O_RDONLY | os.O_DIRECT))
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False
     return True
 

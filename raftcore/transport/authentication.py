@@ -156,7 +156,7 @@ class PeerAuthenticator:
                 # Any other status is treated like a response without proofs.
                 if ended.code is StatusCode.UNAVAILABLE:
                     raise ConnectionError("the peer closed the connection; check the TLS settings") from None
-            except (ValueError, KeyError, TypeError, RecursionError):
+            except ValueError, KeyError, TypeError, RecursionError:
                 pass  # A malformed response is treated like a response without proofs.
 
         if not self._accept(connection, _LISTENER, proofs):
@@ -241,7 +241,7 @@ class AuthenticatedChannel(Channel):
         connection = await super()._connect()
         try:
             await self._authenticator.check_listener(self, connection)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             connection.transport.close()
             raise
         return connection

@@ -173,7 +173,7 @@ class Refund:
 
 class Comment(BaseModel):
     at: datetime
-    replies: list["Comment"] = []
+    replies: list[Comment] = []
 
 
 @pytest.mark.parametrize("use", USES[:3])

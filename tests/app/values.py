@@ -3,11 +3,9 @@
 from dataclasses import dataclass
 from datetime import datetime, time
 from enum import Enum, IntEnum, StrEnum
-from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
+from typing import Any, Literal, NamedTuple, TypedDict
 
 from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, RootModel, computed_field
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -21,7 +19,7 @@ class Declined:
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     item: T
     count: int = 0
 

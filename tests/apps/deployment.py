@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pymysql
 import pytest
@@ -17,8 +17,6 @@ from tests.system.support.peers import FaultyCluster
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.server.config import without_settings
-
-T = TypeVar("T")
 
 ENVIRONMENTS = Path(__file__).parents[2] / ".apps"
 
@@ -54,7 +52,7 @@ class Deployment:
         self.wait_for(lambda: self._processes[name].poll() is not None, f"the end of {name}", may_exit=name)
         assert self._processes.pop(name).returncode == 0, self.read_log(name)
 
-    def wait_for(self, probe: Callable[[], T | None], description: str, *, may_exit: str = "") -> T:
+    def wait_for[T](self, probe: Callable[[], T | None], description: str, *, may_exit: str = "") -> T:
         """Poll `probe` until it returns a truthy value, but fail immediately if a program exits."""
 
         def check() -> T | None:

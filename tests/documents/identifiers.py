@@ -189,7 +189,7 @@ def _locate_package(name: str) -> Path:
 def _can_import(name: str) -> bool:
     try:
         pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

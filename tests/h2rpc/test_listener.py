@@ -866,7 +866,7 @@ async def certified_name(port: int, context: ssl.SSLContext) -> str:
         writer.write(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
         received = await reader.read()
         writer.close()
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return ""
     return "client" if b"CN=client" in received else "None" if b"None)" in received else ""
 

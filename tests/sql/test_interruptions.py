@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TypeAlias
 
 import pymysql
 import pymysql.cursors
@@ -40,7 +39,7 @@ SLOW = {
 }
 """Statements that need hours for their first row, so that they cannot finish before they are stopped."""
 
-Connection: TypeAlias = "pymysql.Connection[pymysql.cursors.SSCursor]"
+type Connection = pymysql.Connection[pymysql.cursors.SSCursor]
 
 
 @pytest.fixture(scope="module")
@@ -119,7 +118,7 @@ def sent(port: int, sql: str) -> Iterator[PendingQuery]:
                 one(connection, sql)
             except pymysql.err.MySQLError as error:
                 running.code = error.args[0]
-            except (OSError, AttributeError):
+            except OSError, AttributeError:
                 # The driver fails in these ways when its socket is shut down during a call.
                 running.code = 2013
             running.ended.set()

@@ -11,7 +11,6 @@ import sys
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import TypeVar
 
 import pymysql
 import pytest
@@ -29,7 +28,6 @@ from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.system
 
-T = TypeVar("T")
 DAY = us("2022-04-16")
 QUESTION = (
     "SELECT * FROM tasks WHERE namespace='welcome_emails' "

@@ -415,7 +415,7 @@ def _read(data: bytes | None) -> Record | None:
     try:
         record = Record(data)
         decode_events(record.events)
-    except (InvariantViolation, ValueError, struct.error, IndexError):
+    except InvariantViolation, ValueError, struct.error, IndexError:
         return None
     return record
 

@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime
 from functools import partial
 from pathlib import PurePosixPath
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import duckdb
@@ -37,7 +37,6 @@ from z4sql.archive.paths import DAY_PREFIX, DELTA_LOG
 from z4sql.proto import z4_pb2 as pb
 from z4sql.urls import Redactor, strip_credentials
 
-T = TypeVar("T")
 _DAY: Final = pa.field("day", pa.date32())
 _TABLE_SCHEMA: Final = pa.schema(
     [*(field.with_type(pa.int64()) if field.type == pa.uint32() else field for field in SCHEMA), _DAY]
@@ -309,7 +308,7 @@ class DeltaDestination(Destination):
     def _list_staged_files(self) -> set[str]:
         return {entry.path for entry, _ in self._list_files(self.root / self._parts_folder, date.min)}
 
-    def _commit(self, change: Callable[[DeltaTable], T]) -> T:
+    def _commit[T](self, change: Callable[[DeltaTable], T]) -> T:
         """Apply `change` to the table's current version, make it durable and return its result.
 
         If the change conflicts with a commit of another process, it is applied again to the newer version.

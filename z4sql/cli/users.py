@@ -177,6 +177,6 @@ def _find_redirected_access_file(name: str) -> str:
         file = Path(f"/proc/self/fd/{sys.stdout.fileno()}")
         if file.is_file() and name in read_directory(file).users:
             return str(file.readlink())
-    except (OSError, AccessFileError):
+    except OSError, AccessFileError:
         return ""
     return ""

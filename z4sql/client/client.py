@@ -19,7 +19,6 @@ from typing import (
     Literal,
     Protocol,
     Self,
-    TypeVar,
     cast,
     overload,
 )
@@ -42,8 +41,6 @@ if TYPE_CHECKING:
     from z4sql.client.connections.grpc_connection import GrpcConnection
     from z4sql.client.consumer.blocking import Consumer
     from z4sql.client.consumer.consumer import AsyncConsumer
-
-T = TypeVar("T")
 
 
 class _LoopsClient(AsyncClient):
@@ -387,7 +384,7 @@ class Keys(Blocking[AsyncKeys]):
         return self._enter_context(lambda keys: keys.mirror(prefix, on_change))
 
     @contextmanager
-    def _enter_context(
+    def _enter_context[T](
         self, create_inner: Callable[[AsyncKeys], AbstractAsyncContextManager[T]]
     ) -> Iterator[T]:
         """Enter an async context manager on the background event loop, and yield its value."""

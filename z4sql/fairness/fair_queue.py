@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 def get_application(namespace: str) -> str:
     return namespace.partition(".")[0]
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T]:
     """A queue in which tenants take turns, as do the keys of each tenant. The items of a key stay in order.
 
     A tenant gains no turns by using many keys. By default, a key is a namespace and its tenant is an

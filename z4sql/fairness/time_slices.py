@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
-from typing import Final, Generic, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Final, Self
 
 SLICE_S: Final = 0.002
 """How long a loop runs before it yields to the event loop, in seconds."""
 
 
-class TimeSliced(Generic[T]):
+class TimeSliced[T]:
     """An asynchronous iterator over `items` that yields to the event loop every `SLICE_S` seconds.
 
     The time includes the body of the loop. The replica can change between any two items.

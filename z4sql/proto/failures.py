@@ -18,7 +18,7 @@ from enum import StrEnum
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import groupby
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from z4sql.proto.fields import FINGERPRINT_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_TRACEBACK_BYTES
 
@@ -64,7 +64,6 @@ class ReasonKind(StrEnum):
     DELETED = "deleted"
 
 
-_Kind = TypeVar("_Kind", ErrorKind, ReasonKind)
 ERROR_KINDS: Final = tuple(kind.value for kind in ErrorKind)
 REASON_KINDS: Final = tuple(kind.value for kind in ReasonKind)
 AUTOMATIC_KINDS: Final = (ReasonKind.AUTOMATIC, ReasonKind.CELERY_RETRY)
@@ -241,7 +240,7 @@ def report_interruption(kind: ErrorKind, error: str, report: FailureReport) -> F
     return report._replace(error_type=_TYPES_WITHOUT_EXCEPTION[kind], fingerprint=fingerprint)
 
 
-def classify(kinds: type[_Kind], text: str, recorded: str = "") -> _Kind:
+def classify[Kind: (ErrorKind, ReasonKind)](kinds: type[Kind], text: str, recorded: str = "") -> Kind:
     """Return the member of `kinds` that was `recorded` with an error or a reason.
 
     Only this function examines the wording of such a `text`, and only if no known kind came with it. That is

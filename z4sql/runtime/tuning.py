@@ -82,7 +82,7 @@ def _retain_freed_memory() -> None:
 
     try:
         mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return
     for name, value in (
         (_M_ARENA_MAX, 1),

@@ -78,7 +78,7 @@ def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bo
         certificate.verify_directly_issued_by(issuer)
     except InvalidSignature:
         return False
-    except (TypeError, ValueError, UnsupportedAlgorithm):
+    except TypeError, ValueError, UnsupportedAlgorithm:
         pass  # OpenSSL knows more algorithms than this library, so the matching name has to suffice.
     return True
 

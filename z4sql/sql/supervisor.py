@@ -199,7 +199,7 @@ class SqlSupervisor:
         try:
             message = json.loads(line)
             event = message["event"]
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             _log.info("sql_process_output", line=line.decode(errors="replace").rstrip())
             return
 

@@ -13,9 +13,6 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import TypeVar
-
-K = TypeVar("K", bound=IntEnum)
 
 
 class TaskError(Exception):
@@ -91,7 +88,7 @@ class UnsupportedCommand(TaskError):
     pass
 
 
-def known_kind(kinds: type[K], number: int) -> K:
+def known_kind[K: IntEnum](kinds: type[K], number: int) -> K:
     """Convert a number from the log to a member of the enumeration ``kinds``.
 
     Raises:

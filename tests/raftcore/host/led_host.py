@@ -6,15 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from raftcore.core.config import CoreConfig
 from raftcore.core.errors import NotAccepted, OutcomeUnknown, ReadFailed
 from raftcore.core.types import Role, ShardId
 from raftcore.host.host import Host, HostConfig
 from tests.waiting import HANG_TIMEOUT_S, until
-
-T = TypeVar("T")
 
 FIRST = ShardId(1)
 
@@ -49,7 +47,7 @@ def names(host: Host, shard: ShardId = FIRST) -> set[str]:
     return set() if status is None else {member.name for member in status.membership.members}
 
 
-async def call_leader(
+async def call_leader[T](
     hosts: Sequence[Host],
     request: Callable[[Host], Awaitable[T]],
     shard: ShardId = FIRST,

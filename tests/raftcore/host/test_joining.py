@@ -6,7 +6,6 @@ import asyncio
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -23,8 +22,6 @@ from tests.raftcore.host.parent_shard import Policy
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
-
-T = TypeVar("T")
 
 
 class Hosts:
@@ -110,7 +107,7 @@ class Hosts:
         await until(lambda: any(map(is_leader, self.running.values())))
         return next(filter(is_leader, self.running.values()))
 
-    async def call_on_leader(
+    async def call_on_leader[T](
         self, request: Callable[[Host], Awaitable[T]], is_done: Callable[[Host], object] = lambda _: False
     ) -> T | None:
         """Run ``request`` on the leader among the running hosts. See `call_leader`."""

@@ -179,7 +179,7 @@ async def test_randomly_killed_peers_converge_and_keep_acknowledged_writes(
         try:
             outcomes = await response
             acknowledged += sum(isinstance(outcome, int) for outcome in outcomes)
-        except (AssertionError, ConnectionError):
+        except AssertionError, ConnectionError:
             pass
         await victim.start()
     await assert_same_state(peers)

@@ -22,7 +22,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TypeVar
 
 import pytest
 from structlog.testing import capture_logs
@@ -73,8 +72,6 @@ HISTORIES_LONG = 1_000
 FAR_US = 9_000 * 365 * DAY
 CHRONY_PPM = 83_333
 """The default limit of the rate at which chrony corrects a clock, in parts per million."""
-
-H = TypeVar("H", bound="History")
 
 
 class Peer:
@@ -607,7 +604,7 @@ def seeds(count: int, part: int) -> Iterator[int]:
 
 
 @contextmanager
-def checked(history: H, directory: Path, seed: int) -> Iterator[H]:
+def checked[H: "History"](history: H, directory: Path, seed: int) -> Iterator[H]:
     """Yield ``history``, and then require that it broke no guarantee."""
     try:
         with capture_logs():

@@ -6,7 +6,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import pytest
@@ -20,7 +20,6 @@ from z4sql.proto import z4_pb2 as pb
 
 pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
 
-T = TypeVar("T")
 _names = count()
 
 
@@ -49,7 +48,7 @@ def call(peer: PeerProcess, method: str, request: object) -> bytes:
         return response
 
 
-def again(action: Callable[[], T], timeout_s: float = HANG_TIMEOUT_S) -> T:
+def again[T](action: Callable[[], T], timeout_s: float = HANG_TIMEOUT_S) -> T:
     """Call ``action`` and retry it on UNAVAILABLE until the timeout expires."""
     deadline = time.monotonic() + timeout_s
     while True:

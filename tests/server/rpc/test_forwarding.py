@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
-from typing import TypeVar
 
 import grpc
 import pytest
@@ -26,7 +25,6 @@ from z4sql.server.rpc.forwarding import Dialer
 
 pytestmark = pytest.mark.system
 
-T = TypeVar("T")
 
 FAR = 4_000_000_000
 LARGE = 1 << 20
@@ -115,7 +113,7 @@ def count_stored(channel: grpc.Channel, namespace: str) -> int:
     return len(pb.ListTasksResponse.FromString(call(channel, "Collection/ListTasks", request)).tasks)
 
 
-def run_concurrently(count: int, work: Callable[[int], T]) -> list[T]:
+def run_concurrently[T](count: int, work: Callable[[int], T]) -> list[T]:
     with ThreadPoolExecutor(count) as threads:
         return list(threads.map(work, range(count)))
 

@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 import pytest
 
@@ -25,8 +24,6 @@ from z4sql.sql.executor.executor import QueryService, QuerySettings
 
 pytestmark = pytest.mark.system
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 LONG = "SELECT 1 AS n WHERE 'x' <> '" + "y" * 5_000 + "'"
 BOTH = " AND ".join(f"{one}.namespace = 'n' AND {one}.deliver_at >= '2022-04-16'" for one in "ab")
@@ -40,7 +37,7 @@ class Stage:
         self.let_go = threading.Event()
         self.left = threading.Event()
 
-    def before(self, work: Callable[P, T]) -> Callable[P, T]:
+    def before[**P, T](self, work: Callable[P, T]) -> Callable[P, T]:
         def held(*arguments: P.args, **named: P.kwargs) -> T:
             self.reached.set()
             self.let_go.wait(HANG_TIMEOUT_S)

@@ -187,7 +187,7 @@ class Actors:
                     )
                     canceled.task_id = canceled.task_id or task.id
                     canceled.outcome = Outcome.OK
-                except (PreconditionFailed, NotFound):
+                except PreconditionFailed, NotFound:
                     canceled.outcome = Outcome.FAIL
                 except Z4Error:
                     pass

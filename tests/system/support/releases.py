@@ -28,7 +28,7 @@ def source_of(release: str, directory: Path) -> Path:
     if not source_directory.exists():
         try:
             extract_commit(COMMITS[release], source_directory)
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             pytest.skip(f"this clone has no commit {COMMITS[release]}")
     return source_directory
 

@@ -39,7 +39,7 @@ def _post(address: str, rpc: Rpc, request: Message, *, is_json: bool) -> Message
             with connection.response_class(connection.sock) as reply:
                 reply.begin()
                 data = reply.read()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return None
     if reply.status != 200:
         assert reply.status in (503, 504), data

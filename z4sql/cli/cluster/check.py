@@ -23,7 +23,8 @@ from z4sql.client.access import Access
 from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
-    from z4sql.client.connections.connection import R
+    from google.protobuf.message import Message
+
     from z4sql.client.connections.http_connection import BlockingConnection
     from z4sql.proto import z4_pb2 as pb
 
@@ -261,7 +262,7 @@ def _fetch_states(
     return states
 
 
-def _call_member(
+def _call_member[R: Message](
     connection: BlockingConnection,
     address: str,
     rpc: Rpc,

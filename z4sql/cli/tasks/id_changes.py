@@ -17,7 +17,6 @@ from z4sql.cli.base.connection import TIMEOUT_S, get_connection
 from z4sql.cli.base.parser import is_task_id
 from z4sql.client import AccessDenied, InvalidArgument, NotFound, PreconditionFailed, Task, Z4Error
 from z4sql.client.bulk_changes import RemovalOrder, plan_redrive, read_selection
-from z4sql.client.connections.connection import R
 from z4sql.client.connections.http_connection import run_blocking
 from z4sql.client.model import build_message
 from z4sql.proto import z4_pb2 as pb
@@ -77,7 +76,7 @@ def change_each(
         yield reference, Task._from_message(response.task)
 
 
-async def _call(options: argparse.Namespace, rpc: Rpc, request: Message, response: type[R]) -> R:
+async def _call[R: Message](options: argparse.Namespace, rpc: Rpc, request: Message, response: type[R]) -> R:
     return await get_connection(options).call(rpc, request, response, options.timeout_s or TIMEOUT_S)
 
 

@@ -13,7 +13,7 @@ import grpc
 from google.protobuf.message import Message
 
 from z4sql.client.access import Access, TokenFile
-from z4sql.client.connections.connection import ClusterConnection, R, Retries
+from z4sql.client.connections.connection import ClusterConnection, Retries
 from z4sql.client.connections.discovery import ProbeResult, Search
 from z4sql.client.connections.http_connection import AsyncHttpConnection
 from z4sql.client.connections.write_window import WriteWindow
@@ -86,7 +86,7 @@ class GrpcConnection(ClusterConnection):
         """Return the address that calls are sent to if it is known to be the leader's, or None otherwise."""
         return self.discovery.leader if self.current == self.discovery.leader else None
 
-    async def call(
+    async def call[R: Message](
         self, path: str, request: Message | bytes, response: type[R], timeout_s: float, **options: Any
     ) -> R:
         """Send a unary call, after a create or a change has waited its turn. See `ClusterConnection.call`."""

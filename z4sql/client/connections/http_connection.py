@@ -15,13 +15,13 @@ from collections.abc import Coroutine, Generator, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from dataclasses import dataclass
 from inspect import isbuiltin
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from urllib.parse import urlencode
 
 from google.protobuf.message import Message
 
 from z4sql.client.access import Access
-from z4sql.client.connections.connection import ClusterConnection, R, Retries
+from z4sql.client.connections.connection import ClusterConnection, Retries
 from z4sql.client.connections.discovery import Search
 from z4sql.client.connections.slots import Slots
 from z4sql.client.errors import ClusterMismatch
@@ -32,8 +32,6 @@ from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.http import HttpTransport, has_cooperative_sockets
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-
-T = TypeVar("T")
 
 _MIN_PROBE_TIMEOUT_S: Final = 1.0
 _MAX_PROBE_TIMEOUT_S: Final = 8.0
@@ -46,7 +44,7 @@ _WATCH_IDLE_S: Final = 20.0
 """The time without any data after which a watch reconnects. A peer reports progress every 15 s."""
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that blocks instead of suspending, and return its result."""
     try:
         coroutine.send(None)
@@ -140,7 +138,7 @@ class AsyncHttpConnection(_SequentialConnection):
                 await state.search_done.wait()
         return self.current
 
-    async def call(
+    async def call[R: Message](
         self, path: str, request: Message | bytes, response: type[R], timeout_s: float, **options: Any
     ) -> R:
         """Send a unary call without exhausting the process's sockets. See `ClusterConnection.call`."""
@@ -253,7 +251,7 @@ class BlockingConnection(_SequentialConnection):
                 retries.on_failure(failure)
                 self.on_call_failed(endpoint, failure, has_response=False)
 
-    def watch(self, prefix: str, timeout_s: float, shard: str = "") -> Generator[KeyChange, None, None]:
+    def watch(self, prefix: str, timeout_s: float, shard: str = "") -> Generator[KeyChange]:
         """Yield the same events as `AsyncKeys.watch`, and resume after a failure or a leader change.
 
         Raises:

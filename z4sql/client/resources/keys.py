@@ -320,7 +320,7 @@ class AsyncKeys:
         """
         return Mirror(self, prefix, on_change, self._timeout_s)
 
-    async def _watch_batches(self, prefix: str) -> AsyncGenerator[tuple[Sequence[KeyChange], bool], None]:
+    async def _watch_batches(self, prefix: str) -> AsyncGenerator[tuple[Sequence[KeyChange], bool]]:
         """Watch the keys with `prefix` like `watch`, but yield the changes of each response together.
 
         Yields:

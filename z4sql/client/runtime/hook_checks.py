@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Iterable
 from contextlib import AsyncContextDecorator, ContextDecorator
-from typing import Any, TypeVar
-
-from annotationlib import Format
-
-T = TypeVar("T")
+from typing import Any
 
 
 def read_signature(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
@@ -30,7 +27,7 @@ def is_async(function: object) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
-def list_hooks(field: str, hooks: Iterable[T]) -> tuple[T, ...]:
+def list_hooks[T](field: str, hooks: Iterable[T]) -> tuple[T, ...]:
     """Return the items of the option `field`, or raise `TypeError` if it is a single function."""
     if not isinstance(hooks, Iterable):
         raise TypeError(f"{field}: must be a list of functions, got {hooks!r}")
@@ -75,7 +72,7 @@ def check_manager_factory(field: str, function: Any, *parameters: str) -> None:
         )
 
 
-def check_middleware(middleware: Iterable[T]) -> tuple[T, ...]:
+def check_middleware[T](middleware: Iterable[T]) -> tuple[T, ...]:
     """Return the items of `middleware`, or raise `TypeError` if one of them cannot work."""
     functions = list_hooks("middleware", middleware)
     for function in functions:

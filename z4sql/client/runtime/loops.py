@@ -8,14 +8,12 @@ import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from contextvars import copy_context
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _shared_calls: dict[Hashable, Future[Any]] = {}
 
 
-class LoopLocal(Generic[T]):
+class LoopLocal[T]:
     """A value that is created once for each event loop, in any thread."""
 
     def __init__(self, create: Callable[[], T]) -> None:
@@ -43,7 +41,7 @@ def find_running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-async def call_in_thread(function: Callable[..., T], *args: object) -> T:
+async def call_in_thread[T](function: Callable[..., T], *args: object) -> T:
     """Return the result of a blocking call, which runs in a new daemon thread.
 
     Unlike `asyncio.to_thread`, this neither waits for the loop's default executor nor occupies it, and an
@@ -52,7 +50,7 @@ async def call_in_thread(function: Callable[..., T], *args: object) -> T:
     return await asyncio.wrap_future(_start(function, args))
 
 
-async def read_in_thread(timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
+async def read_in_thread[T](timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
     """Return the result of a call that reads files. Concurrent equal calls share one thread.
 
     Raises:
@@ -80,7 +78,7 @@ async def read_in_thread(timeout_s: float, function: Callable[..., T], *args: Ha
     return waiting.result()
 
 
-def _start(function: Callable[..., T], args: tuple[object, ...]) -> Future[T]:
+def _start[T](function: Callable[..., T], args: tuple[object, ...]) -> Future[T]:
     """Call `function` in a new daemon thread with the caller's context variables, and return its future."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()

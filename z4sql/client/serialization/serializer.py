@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import inspect
 import json
+from annotationlib import Format, get_annotations
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from functools import lru_cache, partial
 from types import GenericAlias, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Self, get_args, get_origin, get_type_hints
-
-from annotationlib import Format, get_annotations
 
 from z4sql.client.errors import PublicText
 from z4sql.client.runtime.hook_checks import read_signature

@@ -84,7 +84,7 @@ def move_to_zone(value: Any, name: str) -> Any:
     """Return the same instant in the zone `name`. `astimezone` alone would change a time that clocks skip."""
     try:
         zone = ZoneInfo(name)
-    except (KeyError, OSError):
+    except KeyError, OSError:
         raise ValueError(f"unknown time zone {name!r}; install or upgrade tzdata") from None
 
     if isinstance(value, time) or value.tzinfo is None:

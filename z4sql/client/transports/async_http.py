@@ -15,13 +15,11 @@ from collections.abc import Callable, Hashable
 from contextlib import suppress
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from z4sql.client.access import Metadata
 from z4sql.client.runtime.loops import call_in_thread, read_in_thread
 from z4sql.client.transports import http
-
-T = TypeVar("T")
 
 _PART_BYTES: Final = 64 << 10
 _SELECT_TIMEOUT_S: Final = 1.0
@@ -70,7 +68,7 @@ class AsyncHttpTransport(http.HttpTransport):
         """Wait between two attempts."""
         await asyncio.sleep(delay_s)
 
-    async def read_files(self, timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
+    async def read_files[T](self, timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
         """Return the result of a call that reads files. See `Transport.read_files`."""
         return await read_in_thread(timeout_s, function, *args)
 

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from z4sql.client.access import Metadata
 from z4sql.client.errors import Code, Z4Error, error_from_status
-
-T = TypeVar("T")
 
 _RETRYABLE_CODES: Final = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED})
 
@@ -38,7 +36,7 @@ class Transport(Protocol):
     async def sleep(self, delay_s: float) -> None:
         """Wait between two attempts."""
 
-    async def read_files(self, timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
+    async def read_files[T](self, timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
         """Return `function(*args)`, which reads files. An event loop waits for at most `timeout_s`."""
 
 

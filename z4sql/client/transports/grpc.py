@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import grpc
@@ -22,8 +22,6 @@ from z4sql.client.errors import Closed, Code
 from z4sql.client.runtime.forks import claim_grpc
 from z4sql.client.runtime.loops import read_in_thread
 from z4sql.client.transports.base import AttemptFailed
-
-T = TypeVar("T")
 
 OPTIONS = (
     # Connect to peers directly, because a proxy in the environment is meant for web traffic.
@@ -193,7 +191,7 @@ class GrpcTransport:
         """Wait between two attempts."""
         await asyncio.sleep(delay_s)
 
-    async def read_files(self, timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
+    async def read_files[T](self, timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
         """Return the result of a call that reads files. See `Transport.read_files`."""
         return await read_in_thread(timeout_s, function, *args)
 

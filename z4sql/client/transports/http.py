@@ -21,13 +21,11 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache
 from http import HTTPStatus
 from http.client import BadStatusLine, HTTPException, HTTPResponse
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from z4sql.client.access import Metadata, Tls, build_ssl_context, stat_tls_files
 from z4sql.client.errors import Code
 from z4sql.client.transports.base import AttemptFailed
-
-T = TypeVar("T")
 
 _HEADERS: Final = (
     ("accept-encoding", "identity"),
@@ -70,7 +68,7 @@ class Connection:
             if self.sock is not None:
                 self.sock.settimeout(0)
                 self.sock.recv(1)
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             self.checked_s = time.monotonic()
             return True
         except OSError:
@@ -245,7 +243,7 @@ class HttpTransport:
         """Wait between two attempts."""
         time.sleep(delay_s)  # noqa: ASYNC251 - this transport blocks
 
-    async def read_files(self, timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
+    async def read_files[T](self, timeout_s: float, function: Callable[..., T], *args: Hashable) -> T:
         """Return the result of a call that reads files. See `Transport.read_files`."""
         return function(*args)
 
@@ -432,5 +430,5 @@ def decode_failure(reply: HTTPResponse, body: bytes) -> AttemptFailed:
     try:
         error = json.loads(body)
         return AttemptFailed(_CODES[error["code"]], error["message"], error["reason"], error.get("field", ""))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return AttemptFailed(Code.UNAVAILABLE, f"unexpected HTTP status {reply.status} {reply.reason}")

@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, cont
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from z4sql.client.consumer.leases import AsyncDelivery, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
@@ -19,9 +19,6 @@ from z4sql.client.workers.cancellation import Cancellation
 from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink
 from z4sql.model import Task
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 @dataclass(slots=True, eq=False)
@@ -176,7 +173,7 @@ class Attempt:
         """
         self._state.progress_sink.report(encode_progress(progress))
 
-    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def step[**P, T](self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call `function` and store its value, or return the value that an earlier attempt has stored.
 
         The call returns once the value is durable. A step can run again only if the worker fails or loses its
@@ -203,7 +200,7 @@ class Attempt:
         """
         return cast("T", self._state.steps.run(name, function, lambda: function(*args, **kwargs)))
 
-    def step_async(
+    def step_async[**P, T](
         self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]:
         """Return the coroutine of a step whose function is asynchronous. This is the async form of `step`.
@@ -300,7 +297,7 @@ def cancel_asyncio_task(task: asyncio.Task[Any] | None) -> bool:
     return True
 
 
-async def await_handler(running: Awaitable[T]) -> T:
+async def await_handler[T](running: Awaitable[T]) -> T:
     """Return the result of a coroutine that a synchronous handler runs, and let the worker cancel it."""
     state = get_state(current_attempt())
     state.asyncio_task = asyncio.current_task()

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import Context
-from typing import Any, Final, ParamSpec, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from z4sql.client.consumer.leases import INTERRUPTED, TimedOut, format_timeout
 from z4sql.client.runtime.worker_log import log
@@ -26,9 +26,6 @@ from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.executor import Executor
 from z4sql.client.workers.failures import release_frames
 from z4sql.client.workers.outcomes import AttemptOutcome
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _IDLE_TIMEOUT_S: Final = 10.0
 _EXIT_TIMEOUT_S: Final = 1.0
@@ -300,7 +297,7 @@ class DaemonThreads(ThreadPoolExecutor):
             future.add_done_callback(self._abandoned.discard)
             self._add_thread(self._pending_jobs)
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a call of `function`.
 
         Returns:
@@ -367,7 +364,7 @@ class DaemonThreads(ThreadPoolExecutor):
                 self._pending_jobs -= 1
 
 
-class _Call(Future[T]):
+class _Call[T](Future[T]):
     """The future of a call in `DaemonThreads`, which tells the pool if it is canceled too late."""
 
     def __init__(self, pool: DaemonThreads) -> None:

@@ -9,12 +9,10 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pkgutil import resolve_name
-from typing import ClassVar, Final, NamedTuple, Protocol, TypeVar
+from typing import ClassVar, Final, NamedTuple, Protocol
 
 from z4sql.client.workers.executor import WrappedHandler
 from z4sql.client.workers.lifespans import Lifespan
-
-T = TypeVar("T")
 
 _BOOTSTRAP: Final = (
     "import os, sys; os.chdir(sys.argv[2]); sys.path[:] = sys.argv[3:]; "
@@ -92,7 +90,7 @@ def check_import_path(path: str) -> None:
         )
 
 
-def import_object(path: str, kind: type[T]) -> T:
+def import_object[T](path: str, kind: type[T]) -> T:
     """Return the variable at the import path `path`, or raise `TypeError` if it is not a `kind`."""
     found = resolve_name(path)
     if not isinstance(found, kind):

@@ -14,7 +14,6 @@ from google.protobuf.message import Message
 
 from z4sql.client.access import CA_FILE_VARIABLE, Access, Tls, TokenFile, change_reason, resolve_endpoints
 from z4sql.client.connections.batcher import BatchSender
-from z4sql.client.connections.connection import R
 from z4sql.client.connections.http_connection import BlockingConnection, run_blocking
 from z4sql.client.errors import (
     Closed,
@@ -139,7 +138,9 @@ class Cluster:
         # A worker with another broker imports this package too late to set `is_in_daemon`.
         return self.is_in_daemon or bool(current_task)
 
-    def call(self, rpc: Rpc, request: Message | bytes, response: type[R], timeout_s: float = 0) -> R:
+    def call[R: Message](
+        self, rpc: Rpc, request: Message | bytes, response: type[R], timeout_s: float = 0
+    ) -> R:
         """Call `rpc` and return its response. Retry across leader changes for up to `timeout_s` seconds.
 
         Raises:
@@ -172,7 +173,7 @@ class Cluster:
         """Wait until a peer responds, for the URL's ``timeout`` or else for `default_timeout_s`."""
         self.call(Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, self._timeout_s or default_timeout_s)
 
-    def send(
+    def send[R: Message](
         self, rpc: Rpc, request: Message | bytes, response: type[R], timeout_s: float, **options: Any
     ) -> R:
         """Call `rpc` with exactly the given timeout and the options of `ClusterConnection.call`."""

@@ -28,7 +28,7 @@ def hold(cluster: Cluster, task: pb.CreateTaskRequest, request_id: str) -> bool:
     """Store the retry `task`. Return False if the key-value store rejects it."""
     try:
         cluster.set_key(_PREFIX + request_id, task.SerializeToString())
-    except (AccessDenied, InvalidArgument, QuotaExceeded):
+    except AccessDenied, InvalidArgument, QuotaExceeded:
         return False
     return True
 

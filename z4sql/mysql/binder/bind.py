@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from itertools import chain
-from typing import Final, Self, TypeAlias, TypeVar
+from typing import Final, Self
 
 from sqlglot import exp
 
@@ -250,8 +250,8 @@ class Join:
         return ()
 
 
-FromItem: TypeAlias = "TableReference | Join"
-_WithTables: TypeAlias = "Mapping[str, CommonTable]"
+type FromItem = TableReference | Join
+type _WithTables = Mapping[str, CommonTable]
 
 
 @dataclass(slots=True, eq=False)
@@ -355,10 +355,7 @@ def cte_binding(node: exp.CTE) -> CommonTable:
     return found
 
 
-_Named = TypeVar("_Named")
-
-
-def _find_by_name(candidates: Mapping[str, _Named], name: str) -> _Named | None:
+def _find_by_name[Named](candidates: Mapping[str, Named], name: str) -> Named | None:
     """Look up ``name`` in ``candidates``, falling back to a case-insensitive match, or return None."""
     if name in candidates:
         return candidates[name]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from functools import lru_cache
-from typing import Final, TypeAlias
+from typing import Final
 
 from sqlglot import exp
 
@@ -218,7 +218,7 @@ def type_of_value(value: object) -> SqlType:
 
 # Type inference for a statement.
 
-Rule: TypeAlias = "SqlType | Callable[[Types, exp.Expression], SqlType]"
+type Rule = SqlType | Callable[[Types, exp.Expression], SqlType]
 
 _rules: dict[type[exp.Expression], Rule] = {
     exp.Column: lambda types, node: types.of_column(_require_column(node)),

@@ -204,6 +204,6 @@ def decode_udf_error(text: str) -> SqlError | None:
         fields, _end = json.JSONDecoder().raw_decode(encoded)
         code, state, message = fields
         return SqlError(str(message), code=int(code), state=str(state))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # The marker came from a client's string, which an unrelated error message quotes.
         return None

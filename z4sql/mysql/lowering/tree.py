@@ -32,13 +32,13 @@ from decimal import Decimal
 from functools import cache, partial
 from operator import is_
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol
 from zlib import crc32
 
 MAX_INT64: Final = 2**63 - 1
 MAX_UINT64: Final = 2**64 - 1
 
-Value: TypeAlias = str | int | float | Decimal | bytes | date | None
+type Value = str | int | float | Decimal | bytes | date | None
 """The types that a constant can hold. Subclasses such as datetime and bool are included."""
 
 
@@ -47,8 +47,8 @@ class _HasNode(Protocol):
     def node(self) -> Node: ...
 
 
-Operand: TypeAlias = "Node | _HasNode | str | int"
-Operands: TypeAlias = "tuple[Node | str | int, ...]"
+type Operand = Node | _HasNode | str | int
+type Operands = tuple[Node | str | int, ...]
 
 
 class Weight(NamedTuple):

@@ -27,7 +27,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Container, Set
 from functools import partial
-from typing import Any, ClassVar, Final, NoReturn, TypeVar
+from typing import Any, ClassVar, Final, NoReturn
 
 from sqlglot import exp
 from sqlglot.dialects import mysql
@@ -70,7 +70,6 @@ def _words(listed: str) -> frozenset[str]:
 
 _Node = exp.Expression
 _Rule = Callable[[Any], _Node]
-_Read = TypeVar("_Read")
 
 # --- operators, from lowest to highest precedence
 
@@ -301,7 +300,7 @@ class MySQL(mysql.MySQL):
         def _expressions(self) -> list[_Node]:
             return self._comma_list(self._expression)
 
-        def _parenthesized(self, rule: Callable[[], _Read]) -> _Read:
+        def _parenthesized[Read](self, rule: Callable[[], Read]) -> Read:
             """Parse ``rule`` enclosed in parentheses and return its result."""
             self._enter_nesting()
             self._expect(T.L_PAREN)

@@ -17,7 +17,7 @@ INT = SqlType(Kind.INT)
 UINT = SqlType(Kind.UINT)
 
 
-async def _one_batch(batch: pa.RecordBatch | None) -> AsyncGenerator[pa.RecordBatch, None]:
+async def _one_batch(batch: pa.RecordBatch | None) -> AsyncGenerator[pa.RecordBatch]:
     if batch is not None:
         yield batch
 

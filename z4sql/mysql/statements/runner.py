@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Set
 from enum import Enum, auto
-from typing import Any, Final, ParamSpec, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import pyarrow as pa
 from sqlglot import exp
@@ -21,8 +21,6 @@ MAX_SHORT_CHARACTERS: Final = 2 << 10
 
 Such a statement is compiled on the event loop. Longer statements are compiled in a thread.
 """
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 SystemRows = Callable[[TableDefinition], pa.Table]
@@ -63,9 +61,9 @@ class QueryRunner(Protocol):
         """Return the plan of a query as (step, detail) rows. If ``analyze`` is true, also run the query."""
 
 
-async def run_in_thread(
-    timed: HasDeadline, work: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs
-) -> _T:
+async def run_in_thread[**P, T](
+    timed: HasDeadline, work: Callable[P, T], *arguments: P.args, **named: P.kwargs
+) -> T:
     """Run ``work`` in a thread and return its result.
 
     The thread cannot be interrupted. After a timeout, it keeps running and its result is discarded.
@@ -75,7 +73,7 @@ async def run_in_thread(
     """
     thread_work = ThreadWork()
 
-    def run() -> _T:
+    def run() -> T:
         with thread_work:
             return work(*arguments, **named)
 
@@ -95,9 +93,9 @@ class HasDeadline(Protocol):
     def remaining_s(self) -> float | None: ...
 
 
-async def run_off_loop_if_long(
-    text: str, timed: HasDeadline, work: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs
-) -> _T:
+async def run_off_loop_if_long[**P, T](
+    text: str, timed: HasDeadline, work: Callable[P, T], *arguments: P.args, **named: P.kwargs
+) -> T:
     """Call ``work``, using a thread if the statement ``text`` is long enough to block the event loop.
 
     Raises:

@@ -131,7 +131,7 @@ def read_temporal(text: str) -> Temporal | None:
     fraction = timedelta(microseconds=fraction_to_us(found.fraction))
     try:
         moment = datetime(*found.fields) + fraction
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
     return Temporal(
@@ -237,7 +237,7 @@ def _find_zone(text: str) -> tzinfo | None:
         return None
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         return None
 
 

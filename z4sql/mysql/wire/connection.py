@@ -215,7 +215,7 @@ class Connection:
             await self._serve(stream)
         except SqlError as rejection:
             await self._reject(rejection)
-        except (ClientLost, OSError):
+        except ClientLost, OSError:
             # The client disconnected, timed out or failed TLS (ssl.SSLError and TimeoutError are OSErrors).
             pass
         except Exception as error:

@@ -161,7 +161,7 @@ def text_codec(collation_id: int) -> str:
     """
     try:
         name = Collation(collation_id).charset.name
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return _UTF8
     if name in _NEVER_SENT:
         return _UTF8

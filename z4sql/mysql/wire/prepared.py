@@ -163,7 +163,7 @@ def _decimal(data: bytes) -> Decimal:
     """
     try:
         value = Decimal(data.decode("ascii"))
-    except (InvalidOperation, UnicodeDecodeError):
+    except InvalidOperation, UnicodeDecodeError:
         raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE) from None
     if not value.is_finite():
         raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)

@@ -177,7 +177,7 @@ class DataDirectories:
                 file = stack.enter_context(path.open("r+b"))
                 try:
                     fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                except (BlockingIOError, PermissionError):
+                except BlockingIOError, PermissionError:
                     raise RecoveryError(
                         f"{path.parent} is in use. Stop the peer, and wait until it has exited"
                     ) from None

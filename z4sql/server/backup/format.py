@@ -9,13 +9,12 @@ from __future__ import annotations
 import json
 import tarfile
 from collections.abc import Iterable, Iterator, Sequence
+from compression import zstd
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, fields
 from hashlib import sha256
 from pathlib import Path
 from typing import IO, BinaryIO, Final
-
-from compression import zstd
 
 _INFO: Final = "backup.json"
 _SUMS: Final = "SHA256SUMS"

@@ -14,7 +14,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -31,10 +31,6 @@ from z4sql.server.rpc.clients import encode_client
 from z4sql.server.rpc.errors import OUTCOME_UNKNOWN, CallError, from_raft, no_leader, upgrade_incomplete
 from z4sql.server.rpc.methods import CLUSTER_ID, AuthorizedContext, CallHeaders, Context, identify_client
 from z4sql.tasks._pb import command_pb2
-
-T = TypeVar("T")
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 TIMEOUT_S: Final = 10.0
 """Timeout for calls whose client set no deadline, in seconds."""
@@ -315,7 +311,7 @@ class Forwarding:
         suffix: bytes = kind(forwarded_to=response.address).SerializeToString()
         return response.data + suffix
 
-    async def run_on_leader(
+    async def run_on_leader[Q: Message, R: Message](
         self, rpc: Rpc, handler: Callable[[Q, Context], Awaitable[R]], request: Q, context: Context
     ) -> R:
         """Call `rpc` from within this peer: run `handler` if this peer is the leader, or else `forward`."""
@@ -478,7 +474,7 @@ class Forwarding:
             watching.cancel()
             call.cancel()
 
-    async def find(
+    async def find[T](
         self, read: Callable[[], T], context: CallHeaders, *, linearizable: bool, allow_stale: bool
     ) -> T:
         """Call `read` to look up an object in the local replica, and return the result.

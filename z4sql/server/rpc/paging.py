@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
 from z4sql.fairness.time_slices import TimeSliced
 from z4sql.server.rpc.errors import invalid
 from z4sql.tasks.reading.reader import PAGE_BYTES
-
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 
 PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
@@ -29,7 +26,7 @@ def page_limit(page_size: int, default: int = PAGE_SIZE) -> int:
     return page_size or default
 
 
-async def build_page(
+async def build_page[T, M: Message](
     items: Iterable[T], limit: int, to_message: Callable[[T], M | None], to_token: Callable[[T], str]
 ) -> tuple[list[M], str]:
     """Convert items to messages until a page has `limit` messages or `PAGE_BYTES` bytes.

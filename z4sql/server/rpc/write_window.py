@@ -7,15 +7,13 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.clients import get_tenant
 from z4sql.server.rpc.errors import CallError, buffer_full
-
-T = TypeVar("T")
 
 WINDOW_ITEMS: Final = 128
 """The weight of the writes in flight, which is divided equally among the clients that are writing."""
@@ -56,7 +54,7 @@ class WriteWindow:
     def __init__(self) -> None:
         self._writers: dict[Hashable, _Writer] = {}
 
-    async def run(
+    async def run[T](
         self, client: Hashable, items: int, write: Callable[[], Awaitable[T]], wait_s: float = _MAX_WAIT_S
     ) -> T:
         """Call `write`, whose weight is `items`, once `client` has capacity, and return its result.
@@ -98,7 +96,7 @@ class WriteWindow:
         timer = loop.call_later(wait_s, _reject, turn)
         try:
             await turn
-        except (asyncio.CancelledError, CallError):
+        except asyncio.CancelledError, CallError:
             # If the write has already left the queue, its weight was added and must be released.
             was_admitted = waiting.pop(turn, None) is None
             if was_admitted:
@@ -138,7 +136,7 @@ class LargeWrites:
         self._by_tenant = WriteWindow()
         self._total = WriteWindow()
 
-    async def run(self, client: str, kind: Hashable, items: int, write: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, client: str, kind: Hashable, items: int, write: Callable[[], Awaitable[T]]) -> T:
         """Call `write`, whose weight is `items`, in turn with the other large writes of the same `kind`.
 
         Raises:

@@ -220,7 +220,7 @@ class Backups:
         """Return True if this peer has a non-empty replica of `shard` that is not being replaced."""
         try:
             return not _is_blank(self._host.machine(shard))
-        except (NotLeader, ReadFailed):
+        except NotLeader, ReadFailed:
             return False
 
     async def _forward(self, shard: ShardId, name: str, context: Context, *, allow_stale: bool) -> None:

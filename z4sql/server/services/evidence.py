@@ -81,7 +81,7 @@ class EvidenceReader:
         request = pb.GetTaskRequest(namespace=namespace, task_id=task_id)
         try:
             found = read_task(self.reader, request, self._wall_us, self._grant.allows)
-        except (CallError, InvalidTask):
+        except CallError, InvalidTask:
             return None
         return Task._from_message(task_message(found))
 

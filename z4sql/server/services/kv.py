@@ -11,7 +11,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
 from itertools import count
-from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Final, NamedTuple, Protocol, cast
 from urllib.parse import quote
 
 import grpc
@@ -72,8 +72,7 @@ _ATTEMPT_TIMEOUT_S: Final = 2.0
 peer.
 """
 
-R = TypeVar("R", bound=Message)
-KvHandler = Callable[[KvShard, float], Awaitable[R]]
+type KvHandler[R: Message] = Callable[[KvShard, float], Awaitable[R]]
 """An operation on a store. It takes the store and a timeout in seconds, and returns the response."""
 
 
@@ -251,7 +250,7 @@ class KeyValue:
             rpc, request, command, context=context, build_response=build_response
         )
 
-    async def _execute_or_forward(
+    async def _execute_or_forward[R: Message](
         self,
         rpc: Rpc,
         request: _StoreRequest,
@@ -270,7 +269,7 @@ class KeyValue:
         adds_data = any(item.HasField("set") for item in (command, *command.batch.operations))
         return await self._serve_or_forward(rpc, request, context, write, adds_data=adds_data)
 
-    async def _serve_or_forward(
+    async def _serve_or_forward[R: Message](
         self,
         rpc: Rpc,
         request: _StoreRequest,

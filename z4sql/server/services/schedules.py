@@ -246,7 +246,7 @@ class Schedules:
             build_command = partial(self._commands.create_due_tasks, schedule, quotas)
             try:
                 await self._forwarding.execute(build_command, time_left_s(context))
-            except (InvalidTask, QuotaExceeded):
+            except InvalidTask, QuotaExceeded:
                 break
 
         return self._commands.wall_us()

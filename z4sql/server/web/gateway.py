@@ -18,7 +18,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import lru_cache
 from http import HTTPStatus
 from time import perf_counter
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf import json_format
 from google.protobuf.any_pb2 import Any
@@ -45,8 +45,6 @@ from z4sql.server.rpc.errors import (
 from z4sql.server.rpc.methods import LocalCall, Methods
 from z4sql.server.web.bodies import BodyReader, client_disconnected_error, too_large
 from z4sql.server.web.json_messages import find_closest, read_message, write_message
-
-T = TypeVar("T")
 
 CONTENT_TYPE: Final = "application/json"
 PROTOBUF: Final = "application/proto"
@@ -425,7 +423,7 @@ def _encode_detail(detail: Any) -> dict[str, object]:
     return {"type": detail.TypeName(), "value": value, "debug": debug}
 
 
-async def while_connected(request: Request, work: Awaitable[T], timeout_s: float | None = None) -> T:
+async def while_connected[T](request: Request, work: Awaitable[T], timeout_s: float | None = None) -> T:
     """Await `work` and return its result, cancelling it if the client of `request` disconnects.
 
     The request body must already have been read, because this function discards the rest of it.

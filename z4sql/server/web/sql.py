@@ -96,7 +96,7 @@ class SqlQueries:
                 status_line = await reader.readline()
                 status, size = status_line.split()
                 return int(status), await reader.readexactly(int(size))
-        except (OSError, ValueError, asyncio.IncompleteReadError):
+        except OSError, ValueError, asyncio.IncompleteReadError:
             raise _starting_error() from None
 
 

@@ -25,7 +25,7 @@ def payload_json(payload: bytes) -> str | None:
         return None
     try:
         return canonical(read_json(payload.decode()))
-    except (ValueError, UdfError):
+    except ValueError, UdfError:
         return None
 
 
@@ -63,7 +63,7 @@ def _read_document_and_arguments(payload: bytes) -> tuple[str | None, TaskArgume
     try:
         document = read_json(payload.decode(), may_round=False)
         return canonical(document), parse_arguments(payload, document, json.loads)
-    except (ValueError, UdfError, RecursionError):
+    except ValueError, UdfError, RecursionError:
         # The two parsers may disagree about this payload. For example, the arguments can contain NaN, and
         # retain all digits of an integer that MySQL rounds.
         return payload_json(payload), read_arguments(payload)

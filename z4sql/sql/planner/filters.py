@@ -6,7 +6,7 @@ The results depend on the structure of the query, but not on the values of its l
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from sqlglot import exp
 
@@ -23,7 +23,7 @@ from z4sql.sql.planner.bounds import DELIVER_AT, ID, NAMESPACE
 from z4sql.sql.planner.key_joins import find_key_sources
 from z4sql.sql.planner.predicates import KeyOperand
 
-_Roles: TypeAlias = dict[BoundColumn, str]
+type _Roles = dict[BoundColumn, str]
 """A mapping from a query's columns to the equivalent key columns of a scanned table.
 
 The key columns are namespace, deliver_at and id, and each maps to itself. Another column is included if the

@@ -322,7 +322,7 @@ def _has_number(candidate: exp.Expression) -> bool:
 
     try:
         parsed = json.loads(candidate.name)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
     # `int` includes the booleans.

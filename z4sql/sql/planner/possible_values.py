@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from sqlglot import exp
 
@@ -28,7 +28,6 @@ from z4sql.sql.planner.requests import TimeRange
 _MAX_LIST_VALUES: Final = 10_000
 
 
-_T = TypeVar("_T")
 _Within = tuple[TableReference | None, ...]
 """The table references currently being analyzed, tracked to stop infinite recursion in recursive CTEs."""
 
@@ -87,16 +86,16 @@ class Values:
         )
         return frozenset(names) if names else None
 
-    def _collect_values(
+    def _collect_values[T](
         self,
         node: exp.Expression,
         within: _Within,
         position: int,
         *,
-        of_column: Callable[[BoundColumn], Iterable[_T] | None],
-        of_expression: Callable[[exp.Expression, _Within], Iterable[_T] | None],
-        of_constant: Callable[[Constant | None], _T | None],
-    ) -> list[_T]:
+        of_column: Callable[[BoundColumn], Iterable[T] | None],
+        of_expression: Callable[[exp.Expression, _Within], Iterable[T] | None],
+        of_constant: Callable[[Constant | None], T | None],
+    ) -> list[T]:
         """Return the possible values of a column or subquery, or an empty list if they are unknown.
 
         The values are collected from each origin of ``node``, such as each SELECT of a UNION.
@@ -112,7 +111,7 @@ class Values:
         if table is not None and table in within:
             return []
 
-        values: list[_T] = []
+        values: list[T] = []
         for origin in origins(node, position) or []:
             if isinstance(origin, BoundColumn):
                 column_values = of_column(origin)
@@ -218,9 +217,9 @@ class Values:
         return values if len(values) <= _MAX_LIST_VALUES else []
 
 
-def _convert_all(
-    constants: Iterable[Constant | None], convert: Callable[[Constant | None], _T | None]
-) -> list[_T]:
+def _convert_all[T](
+    constants: Iterable[Constant | None], convert: Callable[[Constant | None], T | None]
+) -> list[T]:
     """Return the converted constants, or an empty list if ``convert`` returns None for any of them."""
     converted = [convert(constant) for constant in constants]
     known = [value for value in converted if value is not None]

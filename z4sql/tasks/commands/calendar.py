@@ -364,7 +364,7 @@ def parse_zone(name: str) -> tzinfo:
         if name in _MACHINE_SPECIFIC_ZONES:
             raise ValueError(name)
         return load_zone(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise InvalidTask("time_zone", f"unknown time zone {name!r}; {_suggest_zone(name)}") from None
 
 

@@ -126,7 +126,7 @@ class KvCluster:
         async with KvClient([node.address], timeout_s=0.5) as client:
             try:
                 return await client.info(node.address)
-            except (KvError, OutcomeUnknown):
+            except KvError, OutcomeUnknown:
                 return None
 
     async def leader(self) -> NodeProcess | None:
@@ -163,7 +163,7 @@ class KvCluster:
                 await client.change("add-node", node.name, node.address)
             except MembershipRejected as error:
                 return "already a member" in str(error)
-            except (KvError, OutcomeUnknown):
+            except KvError, OutcomeUnknown:
                 return False
         return True
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias, TypeVar
 
 from sqlglot import exp
 
@@ -28,14 +27,11 @@ from z4sql.mysql.lowering.typed import Typed
 from z4sql.mysql.values.signatures import SIGNATURES, Signature
 from z4sql.mysql.values.types import SqlType
 
-Arguments: TypeAlias = Sequence[exp.Expression]
-TypeRule: TypeAlias = "SqlType | Callable[[Types, Arguments], SqlType]"
+type Arguments = Sequence[exp.Expression]
+type TypeRule = SqlType | Callable[[Types, Arguments], SqlType]
 FunctionHandler = Callable[[Lowering, Arguments], "Node | Typed"]
 Reader = Callable[[Typed], Operand]
 """A conversion of one translated argument, such as `typed.as_text` or `typed.integer`."""
-
-F = TypeVar("F", bound=FunctionHandler)
-W = TypeVar("W", bound=Callable[..., "Node | Typed"])
 
 
 @dataclass(slots=True, frozen=True)
@@ -58,7 +54,9 @@ class Function:
 _functions: dict[str, Function] = {}
 
 
-def function(names: str, result_type: TypeRule, *, is_deterministic: bool = True) -> Callable[[F], F]:
+def function[F: FunctionHandler](
+    names: str, result_type: TypeRule, *, is_deterministic: bool = True
+) -> Callable[[F], F]:
     """Return a decorator that registers the translation of MySQL functions into DuckDB SQL.
 
     Args:
@@ -74,7 +72,9 @@ def function(names: str, result_type: TypeRule, *, is_deterministic: bool = True
     return register
 
 
-def over_values(names: str, result_type: TypeRule, *readers: Reader) -> Callable[[W], W]:
+def over_values[W: Callable[..., Node | Typed]](
+    names: str, result_type: TypeRule, *readers: Reader
+) -> Callable[[W], W]:
     """Return a decorator that registers a translation of the space-separated MySQL functions ``names``.
 
     Unlike with `function`, the decorated function receives its arguments already translated for DuckDB. Each

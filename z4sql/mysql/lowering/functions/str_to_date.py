@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from z4sql.mysql.binder.expression_types import DATE, Types
 from z4sql.mysql.binder.expression_types import datetime as datetime_type
@@ -49,9 +49,8 @@ _SKIPPED: Final = {".": r"[^\w\s]*+", "@": r"[^\W\d_]*+", "#": "[0-9]*+"}
 _WEEK_YEAR_LETTERS: Final = {"U": "", "u": "", "V": "X", "v": "x"}
 """For each week specifier, the specifier that must give the week's year. %U and %u allow neither."""
 
-_Fields: TypeAlias = Mapping[str, str]
+type _Fields = Mapping[str, str]
 """The text that each specifier has matched, keyed by the specifier's letter."""
-_T = TypeVar("_T")
 
 
 # --- translation to SQL
@@ -111,9 +110,9 @@ def str_to_time(text: str, pattern: str) -> int | None:
     return _parse_with_pattern(text, pattern, build, invalid_kind="time", truncated_kind="time")
 
 
-def _parse_with_pattern(
-    text: str, pattern: str, build: Callable[[_Fields], _T], *, invalid_kind: str, truncated_kind: str
-) -> _T | None:
+def _parse_with_pattern[T](
+    text: str, pattern: str, build: Callable[[_Fields], T], *, invalid_kind: str, truncated_kind: str
+) -> T | None:
     """Match ``text`` against ``pattern`` and build a value with ``build``, or return None if it is invalid.
 
     ``invalid_kind`` is the name of the type in the warning about an invalid value, and ``truncated_kind`` is

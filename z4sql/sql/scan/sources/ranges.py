@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from contextlib import nullcontext
 from heapq import nlargest
-from typing import Final, TypeVar
+from typing import Final
 
 from raftcore import Store, StoreView
 from z4sql.sql.planner.requests import TimeRange
@@ -19,19 +19,17 @@ from z4sql.sql.scan.cache.column_cache import SegmentCache
 from z4sql.tasks.formats.keys import COUNTER, namespace_prefix
 from z4sql.tasks.tables.counters import decode_total
 
-T = TypeVar("T")
-
 MAX_OPEN_RANGES: Final = 64
 _MAX_SMALL_TASKS: Final = 32
 """The number of tasks that take about as long to read as it takes to open a range in the column cache."""
 
 
-def open_ranges(
+def open_ranges[T](
     store: Store,
     cache: SegmentCache | None,
     ranges: Sequence[TimeRange],
     open_range: Callable[[TimeRange, Store | StoreView], T],
-) -> Generator[T, None, None]:
+) -> Generator[T]:
     """Return the result of `open_range` for each of `ranges`, as of the time of this call.
 
     Args:
@@ -54,7 +52,7 @@ def open_ranges(
             is_unchanged = changes is not None and not changes.affect(time_range.namespace)
             return open_range(time_range, store if is_unchanged else view)
 
-    def iterate() -> Generator[T, None, None]:
+    def iterate() -> Generator[T]:
         for position, time_range in enumerate(ranges):
             # A range is released when it has been read, because it may refer to segments that are replaced.
             yield opened.pop(position) if position in opened else open_later(time_range)

@@ -138,7 +138,7 @@ class StateSource(_IndexSource):
 
     def _to_parts(
         self, request: ScanRequest, items: Iterator[Item], clock: ClockSteps, snapshot: StoreSnapshot
-    ) -> Generator[pa.RecordBatch, None, None]:
+    ) -> Generator[pa.RecordBatch]:
         while found := list(islice(items, NEAREST_ROWS)):
             yield from self.to_batches(request, found, clock, snapshot)
 
@@ -285,7 +285,7 @@ class StateFilterSource(_IndexSource):
             summaries = self._scan_index(keys.SUMMARY, [(one, one + _END) for one in sorted(ns_prefixes)])
             scan = self._open_ranges(request, clock)
 
-        def read_batches() -> Generator[pa.RecordBatch, None, None]:
+        def read_batches() -> Generator[pa.RecordBatch]:
             match_count = counts.total()
             listed: Iterable[bytes] = ()
             if match_count <= self._get_max_indexed(stored):
@@ -365,7 +365,7 @@ class StateFilterSource(_IndexSource):
         found: Sequence[Item],
         clock: ClockSteps,
         snapshot: StoreSnapshot,
-    ) -> Generator[pa.RecordBatch, None, None]:
+    ) -> Generator[pa.RecordBatch]:
         matching = [(key, record) for key, record in found if record[STATE_AT] in self._states]
         return super()._batches(request, namespace, matching, clock, snapshot)
 

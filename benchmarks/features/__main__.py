@@ -94,7 +94,7 @@ class Results:
         for size in section.list_sizes(row, self._scale):
             load = f"{row.name}, size {size}"
             columns = [self.report.get_samples(load, figure, release.name) for figure in Sample._fields]
-            by_size.append(list(map(Sample, *columns)))
+            by_size.append(list(map(Sample, *columns, strict=True)))
         return by_size[0], by_size[-1]
 
 

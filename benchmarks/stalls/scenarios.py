@@ -222,7 +222,7 @@ async def takeover(caller: Caller) -> None:
         await caller.wait_until_none("leased", name)
         stream.cancel()
 
-    await asyncio.gather(*map(resume, names, [tokens for _, tokens in leased]))
+    await asyncio.gather(*map(resume, names, [tokens for _, tokens in leased], strict=True))
 
 
 async def expiring_leases(caller: Caller) -> None:

@@ -87,7 +87,7 @@ class WatermarkFile:
 
         logs = watermarks.logs
         header = _HEADER.pack(watermarks.generation, len(logs), len(self._encoded_identity))
-        records = map(_encode_record, logs, logs.values())
+        records = map(_encode_record, logs, logs.values(), strict=True)
         body = b"".join((header, *records, self._encoded_identity))
         os.pwrite(self._descriptor, _CRC.pack(crc32(body)) + body, 0)
 

@@ -354,7 +354,9 @@ def _format_result(cursor: pymysql.cursors.Cursor, is_vertical: bool) -> Iterato
     else:
         widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
         border = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
-        header, *body = (f"| {' | '.join(map(str.ljust, row, widths))} |" for row in [names, *rows])
+        header, *body = (
+            f"| {' | '.join(map(str.ljust, row, widths, strict=True))} |" for row in [names, *rows]
+        )
         yield from (border, header, border, *body, border)
 
 

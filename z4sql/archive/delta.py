@@ -387,7 +387,7 @@ def _list_data_files(table: DeltaTable) -> list[_DataFile]:
     """Return the Parquet files that make up the loaded version of `table`."""
     actions = pa.table(table.get_add_actions(flatten=True))
     columns = (actions[name].to_pylist() for name in ("path", "partition.day", "size_bytes"))
-    return list(map(_DataFile, *columns))
+    return list(map(_DataFile, *columns, strict=True))
 
 
 def _scan(

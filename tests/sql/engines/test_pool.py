@@ -215,7 +215,10 @@ def test_cancellation_at_any_stage_leaks_no_process_and_no_descriptor(
                     result.result(delay_ms / 1_000)
                 query.cancel()
                 assert isinstance(result.exception(HANG_TIMEOUT_S), Interrupted)
-    wait_for(lambda: all(map(int.__le__, count_descriptors(), before)), "the closing of all descriptors")
+    wait_for(
+        lambda: all(map(int.__le__, count_descriptors(), before, strict=True)),
+        "the closing of all descriptors",
+    )
 
 
 def test_query_that_waits_for_a_frozen_template_can_be_canceled(engines: Engines) -> None:

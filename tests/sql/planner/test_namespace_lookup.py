@@ -355,7 +355,9 @@ async def test_value_that_a_column_cannot_have_gives_a_warning(server: Server) -
         result = await server.run(f"SELECT * FROM {source}")
         await rows_of(result)
         found = [warning.message for warning in result.warnings.conditions]
-        assert len(found) == len(messages) and all(map(str.__contains__, found, messages)), source
+        assert len(found) == len(messages) and all(map(str.__contains__, found, messages, strict=True)), (
+            source
+        )
 
 
 def test_enumerations_have_the_values_that_the_peer_reports() -> None:

@@ -133,7 +133,7 @@ class Node:
         If the function alters no child, return the node itself.
         """
         operands = tuple([changed(each) if isinstance(each, Node) else each for each in self.operands])
-        if all(map(is_, operands, self.operands)):
+        if all(map(is_, operands, self.operands, strict=True)):
             return self
         return replace(self, operands=operands)  # type: ignore[type-var]  # what has operands is a dataclass
 
@@ -265,7 +265,7 @@ class _Function(Node):
     def _render(self) -> str:
         shape = self._shape
         operands = self.operands
-        if not shape.repeats or not any(map(_is_heavy_and_repeated, operands, shape.uses)):
+        if not shape.repeats or not any(map(_is_heavy_and_repeated, operands, shape.uses, strict=True)):
             return self._substitute(operands)
 
         # A lambda body cannot contain a subquery, so subqueries are passed in as arguments too.

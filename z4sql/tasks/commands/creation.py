@@ -161,7 +161,7 @@ def _format_new_ids(delivery_times_us: Sequence[int], first: int) -> list[str]:
     """
     count = len(delivery_times_us)
     if count < 64:  # Vectorizing has a fixed cost of about 64 IDs that are formatted in Python.
-        return list(map(format_id, delivery_times_us, range(first, first + count)))
+        return list(map(format_id, delivery_times_us, range(first, first + count), strict=True))
 
     sequences = np.uint64(first) + np.arange(count, dtype=np.uint64)
     characters = format_ids(np.array(delivery_times_us, np.int64), sequences)

@@ -151,7 +151,9 @@ class EncodedTasks:
         delivery time, which would differ on each retry.
         """
         ordinals = range(len(self.partial_keys))
-        return list(map(self._delays.get, ordinals, self.partial_keys))  # Each key is the default of `get`.
+        return list(
+            map(self._delays.get, ordinals, self.partial_keys, strict=True)
+        )  # Each key is the default of `get`.
 
 
 def _merge_origin(task: NewTask, metadata_text: bytes) -> bytes:

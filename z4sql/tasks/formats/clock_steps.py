@@ -115,7 +115,7 @@ class ClockSteps:
         header.last_attempt_at_us = self.to_wall_clock(header.last_attempt_at_us)
 
     def encode(self) -> bytes:
-        return b"".join(map(_STEP.pack, self._starts_us, self._offsets))
+        return b"".join(map(_STEP.pack, self._starts_us, self._offsets, strict=True))
 
 
 NEVER_SET: Final = ClockSteps()

@@ -8,8 +8,6 @@ Each count is compared with the one in ``bytecodes.json``. A difference is repor
 the cause of an increase, or, after a change that is meant to alter the counts, record them with ``--update``.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import ctypes

@@ -12,8 +12,6 @@ The benchmark reports:
 etcd cannot accept proposals from inside its process, so the first two have no ratio.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

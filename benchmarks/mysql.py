@@ -22,8 +22,6 @@ as the number of stored tasks grows:
 To measure searches by metadata value in a much larger set of tasks, use `benchmarks.far_ahead`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

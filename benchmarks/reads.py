@@ -19,8 +19,6 @@ with a full history of changes, and 6% more tasks that have finished or failed. 
 three times each, so a first run can use the columns that an earlier statement has cached.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import random

@@ -5,8 +5,6 @@ the load of `Client.create`, in which z4 has its real client. Each pass starts n
 that neither system's background work slows the other. Every acknowledged task is counted again through SQL.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import tempfile

@@ -4,8 +4,6 @@ Pages use relative links, so that they also work in the repository. The site inc
 link points to: the Markdown files in `PROJECT_PAGES` as pages, and all other files as plain text.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import textwrap

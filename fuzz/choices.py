@@ -1,7 +1,5 @@
 """Derives the decisions of an input generator from the fuzzer's bytes."""
 
-from __future__ import annotations
-
 
 class Choices:
     """A source of numbers that reads the fuzzer's bytes, and returns 0 when they are exhausted.

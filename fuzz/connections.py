@@ -3,8 +3,6 @@
 No HTTP/2 or HTTP/1.1 input may cause a server error or prevent a call on another connection from succeeding.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import MutableMapping

@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608 - deliberately malicious input
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

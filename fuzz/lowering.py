@@ -4,8 +4,6 @@ A parsed statement must either run or raise an `SqlError` that is not internal. 
 single SELECT, which shows that client text cannot inject another statement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each packet reader must return a value or raise `SqlError`, and must not read pa
 whole session, the server must respond or disconnect, report no internal error, and continue to run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import sys

@@ -4,8 +4,6 @@ Each input runs through the whole front end, directly and as a prepared statemen
 raise an `SqlError` that is not internal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

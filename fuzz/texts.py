@@ -1,7 +1,5 @@
 """Converts the fuzzer's bytes to SQL, either directly or by splicing known statements."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -5,8 +5,6 @@ the response is complete, and when the server stops. It supports the `http.respo
 and one event of its own, `HEADERS_ONLY`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, MutableMapping

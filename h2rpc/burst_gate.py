@@ -1,7 +1,5 @@
 """Delays a burst of TLS connections that would otherwise displace itself from the memory budget."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from typing import Final
 

@@ -3,8 +3,6 @@
 TLS errors report neither which certificate expired nor when.
 """
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -7,8 +7,6 @@ everything else. A budget that is exceeded evicts only its own users.
 The estimates are upper bounds, which were measured with CPython, uvloop, OpenSSL and nghttp2.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ nghttp2 closes the connection on floods of resets, settings, pings or empty fram
 frames, and on oversized headers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from contextlib import suppress

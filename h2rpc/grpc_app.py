@@ -5,8 +5,6 @@ ASGI server provides HTTP/2. This module implements messages, metadata, deadline
 "gRPC over HTTP2" (PROTOCOL-HTTP2.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each message is written to the socket during the `ClientCall.write` call, if flo
 wait for the next event loop iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

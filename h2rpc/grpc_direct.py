@@ -3,8 +3,6 @@
 Messages are handled in the event loop iteration in which they arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import cached_property

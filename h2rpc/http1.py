@@ -4,8 +4,6 @@ httptools parses the requests. A connection serves one request at a time, and do
 request until the previous response is complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import re

@@ -1,7 +1,5 @@
 """One HTTP/1.1 request and its response, for an ASGI 3 application or for a handler that bypasses ASGI."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable

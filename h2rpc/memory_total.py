@@ -1,7 +1,5 @@
 """Bounds one kind of buffer across all connections of the process."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 

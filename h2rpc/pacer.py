@@ -1,7 +1,5 @@
 """Spreads a burst of small jobs over several loop iterations, so that timers fire on time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Schedules a client of a trusted proxy separately from the other clients on the proxy's connection."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from h2rpc.grpc_direct import SmallCall, UnaryCall

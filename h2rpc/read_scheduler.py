@@ -10,8 +10,6 @@ others continue. Unauthenticated clients cannot be told apart, so they repay the
 A client is charged only for CPU time, and not for garbage collection, whose cost depends on all clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

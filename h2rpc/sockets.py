@@ -1,7 +1,5 @@
 """Helpers for dual-stack listening sockets, open file limits and Unix sockets with long paths."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -29,8 +29,6 @@ Each command has exactly one of these outcomes:
   has lost leadership, or when the replica stops.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Assertions on the `reason` and `field` of an API error, which stay the same if its message is reworded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds the payloads of real Celery messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import Celery

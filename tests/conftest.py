@@ -1,7 +1,5 @@
 """Shared pytest configuration: test selection, Hypothesis settings and a summary of skipped tests."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

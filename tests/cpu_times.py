@@ -4,8 +4,6 @@ The suite is bound by CPU, so these figures decide whether a module belongs to `
 `make test-system`. They include child processes, which are counted when they exit.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """Finds the objects that reference cycles keep alive."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Finds the unexpected errors of background jobs in the logs of real peers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from z4sql.cli.dev.local_cluster import PeerProcess

@@ -4,8 +4,6 @@ A run omits the tests that the file already has. It fails if any of them has fai
 neither repeats work nor hides a failure.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 They would keep using the CPU, ports and loggers while later modules run, and make those fail intermittently.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import sys

@@ -1,7 +1,5 @@
 """Measures work in executed lines, which do not depend on the machine's speed."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reads the Prometheus metrics of a real peer."""
 
-from __future__ import annotations
-
 import time
 from urllib.request import urlopen
 

@@ -1,7 +1,5 @@
 """Finds Node.js for the tests that run JavaScript."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

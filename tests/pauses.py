@@ -5,8 +5,6 @@ add the timer that has expired to ``tests/timers/sitecustomize.py``. The report 
 in its module. The seed determines the gaps between the pauses, but not the step of a test that they hit.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

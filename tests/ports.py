@@ -1,7 +1,5 @@
 """Reserves addresses for the servers that tests and benchmarks start, and connects to them."""
 
-from __future__ import annotations
-
 import socket
 import time
 

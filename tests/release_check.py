@@ -4,8 +4,6 @@ Each step has a log and a journal in ``build/release-check/COMMIT/``. A step tha
 runs again on that commit, so repeating the command resumes an interrupted run.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import os

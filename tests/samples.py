@@ -3,8 +3,6 @@
 Mark a test as ``randomized`` if it uses `first_seed` or `repeats`, so that `make test-long` selects it.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Starts third-party servers for a test, or skips the test if they are not installed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A `cluster` fixture that serves SQL, with helpers that run queries and z4t against it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

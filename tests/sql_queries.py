@@ -1,7 +1,5 @@
 """Runs queries on the SQL port of a real peer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pymysql

@@ -1,7 +1,5 @@
 """Tests for reading the arguments of typed, Django and Celery tasks from their payloads."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

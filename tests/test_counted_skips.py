@@ -3,8 +3,6 @@
 The summary counts skips by reason. When run as root, it also lists the skipped tests that require root.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 This is the only module of `make test` that may start processes. `make test-system` has the thorough tests.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The lag of test clusters delays every entry on a follower, but no linearizable read or new leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcore.core.types import NodeId

@@ -1,7 +1,5 @@
 """Tests that a store that one test leaves open cannot stall a later test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A run with a journal can be resumed, runs each test once, and remembers its failures."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.git_history import ROOT

@@ -1,7 +1,5 @@
 """Tests for the plugin that fails a module if it leaves threads or child processes behind."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

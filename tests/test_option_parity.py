@@ -3,8 +3,6 @@
 If an option is added, these tests fail until each interface supports it or lists it below with a reason.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import inspect

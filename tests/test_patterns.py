@@ -1,7 +1,5 @@
 """Tests the matching of namespaces, on which permissions and delivery must agree."""
 
-from __future__ import annotations
-
 import pytest
 
 from z4sql.patterns import compile_patterns, matches_pattern

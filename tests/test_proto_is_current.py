@@ -1,7 +1,5 @@
 """Checks that the committed protobuf code matches the proto files."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that the Raft log, the key-value shards, snapshots and backups keep the format of release 0.8.0."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.stored_formats import PROMISE, RECORDED, list_stored_formats

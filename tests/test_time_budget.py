@@ -1,7 +1,5 @@
 """A long run stops after its duration, reports what it covered, and can be continued."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

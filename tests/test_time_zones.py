@@ -1,7 +1,5 @@
 """Tests that schedules and SQL use the newer time zone rules, and that the application keeps its own."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import zoneinfo

@@ -1,7 +1,5 @@
 """Tests have no timeouts of their own, because a busy machine exceeds any short one sooner or later."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

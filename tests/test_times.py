@@ -1,7 +1,5 @@
 """Tests for parsing and formatting human-readable times and durations."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

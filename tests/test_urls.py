@@ -1,7 +1,5 @@
 """Credentials in URLs reach neither the cluster nor the terminal."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from datetime import UTC, datetime

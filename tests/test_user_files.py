@@ -1,7 +1,5 @@
 """Tests that each reader of a user's file accepts it as editors save it, or names the file and the cause."""
 
-from __future__ import annotations
-
 import codecs
 
 import pytest

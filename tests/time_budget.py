@@ -4,8 +4,6 @@ The seed ``Z4_SEED`` determines the random inputs and the order of the tests. A 
 that order, and prints the command that continues there.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

@@ -1,7 +1,5 @@
 """Polling helpers, and the timeout that guards against a hang."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

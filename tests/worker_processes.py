@@ -1,7 +1,5 @@
 """Runs a worker in another process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@
 and in UTC. This module is also part of the ``z4sql-client`` distribution.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

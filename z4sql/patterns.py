@@ -5,8 +5,6 @@ Any other name matches only itself. The state machine depends on this rule, so a
 version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

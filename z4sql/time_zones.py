@@ -4,8 +4,6 @@
 which belongs to the application that imports z4.
 """
 
-from __future__ import annotations
-
 import re
 import zoneinfo
 from functools import cache

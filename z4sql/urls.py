@@ -4,8 +4,6 @@
 returns the rest as part of the path.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """Reads the files that people save, whose editors may add a byte order mark. Payloads are not read here."""
 
-from __future__ import annotations
-
 import codecs
 import errno
 import re

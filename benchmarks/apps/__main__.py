@@ -6,8 +6,6 @@ producer enqueues batches of 1,000 tasks, which Celery sends as groups.
 All servers of one cluster size run for the whole comparison, and each pass measures one system at a time.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 from collections.abc import Callable, Iterator

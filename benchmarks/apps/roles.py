@@ -6,8 +6,6 @@
 - ``work [CONCURRENCY]``: A worker runs the tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """PostgreSQL and RabbitMQ on loopback. Like z4, they confirm a write after a majority has called fsync."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

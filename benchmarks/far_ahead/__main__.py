@@ -1,7 +1,5 @@
 """The command line of ``make bench-far-ahead``."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Records what a system has confirmed, in nine bytes per task, and checks its deliveries and its contents."""
 
-from __future__ import annotations
-
 import random
 import time
 from array import array

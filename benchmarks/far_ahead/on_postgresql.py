@@ -1,7 +1,5 @@
 """A table of tasks in PostgreSQL with two standbys, as an application would write it by hand."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

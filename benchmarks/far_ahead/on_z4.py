@@ -1,7 +1,5 @@
 """Three z4 peers with default settings, called through the asyncio client and a MySQL driver."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

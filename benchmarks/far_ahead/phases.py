@@ -1,7 +1,5 @@
 """The phases of the benchmark, which are the same for each system."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """The operations that the phases need from z4 and from PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol

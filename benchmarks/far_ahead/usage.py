@@ -1,7 +1,5 @@
 """Measures the memory, disk space and CPU time of the servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

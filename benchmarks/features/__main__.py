@@ -1,7 +1,5 @@
 """Times each feature at a usual size and at ten times that, and prints the worst gaps first."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import pickle

@@ -1,7 +1,5 @@
 """The rows of `Client`, `AsyncClient` and the key-value store."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The rows of ``z4t`` and ``z4``. The time of a command includes its start."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

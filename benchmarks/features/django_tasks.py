@@ -1,7 +1,5 @@
 """The rows of Django's task framework. The size is the number of dictionaries in the argument."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

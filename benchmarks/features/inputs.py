@@ -1,7 +1,5 @@
 """The values and tasks of the rows. Each function draws them from the trial's random numbers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

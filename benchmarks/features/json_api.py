@@ -1,7 +1,5 @@
 """The rows of the HTTP API with JSON, and of ``z4 push``."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

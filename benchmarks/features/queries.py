@@ -1,7 +1,5 @@
 """The rows of SQL. The size is the number of tasks within the bounds of the statement."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Sequence

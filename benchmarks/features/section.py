@@ -1,7 +1,5 @@
 """Runs the rows that arrive on standard input. It is a separate program, so that it can use any release."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import multiprocessing

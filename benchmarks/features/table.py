@@ -1,7 +1,5 @@
 """The features that ``make bench-features`` times. A new feature gets a row here."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID

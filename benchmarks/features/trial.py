@@ -1,7 +1,5 @@
 """The surroundings in which one row runs: its peer, its inputs, its programs and its meter."""
 
-from __future__ import annotations
-
 import os
 import random
 import resource

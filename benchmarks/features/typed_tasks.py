@@ -1,7 +1,5 @@
 """The rows of typed tasks: the encoding of arguments, and ``z4-worker`` with its defaults."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Any

@@ -4,8 +4,6 @@ Each JSON file is the output of one benchmark's option ``--json``. ``docs/benchm
 the commit and the commands.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from benchmarks.support.report import Report

@@ -1,7 +1,5 @@
 """Draws the plots of the performance page, and prints the figures of the sizing guide."""
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict
 from typing import Final

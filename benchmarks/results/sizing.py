@@ -1,7 +1,5 @@
 """Derives the figures of the sizing guide from the published results."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

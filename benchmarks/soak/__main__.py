@@ -1,7 +1,5 @@
 """Runs the soak, and prints its report."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

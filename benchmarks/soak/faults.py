@@ -1,7 +1,5 @@
 """Runs the workers, and injects one fault at a time into them or into the peers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

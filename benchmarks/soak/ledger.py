@@ -1,7 +1,5 @@
 """Checks the workers' attempts against the changes that the cluster has confirmed. It performs no I/O."""
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from dataclasses import dataclass, field

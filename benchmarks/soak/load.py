@@ -1,7 +1,5 @@
 """The writes and the queries of the soak."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """The typed tasks of the soak. Each attempt appends a line to a file when it starts and when it finishes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs the scenarios, and prints one line for each."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

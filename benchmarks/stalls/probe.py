@@ -4,8 +4,6 @@ With ``--profile``, each line also names the functions that the iteration spent 
 With ``--clock``, the peer uses the adjustable clock next to its directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

@@ -1,7 +1,5 @@
 """The expensive calls. Each scenario also creates the tasks that it needs, which is measured too."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import urllib.request

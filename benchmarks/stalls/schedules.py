@@ -1,7 +1,5 @@
 """The life of many daily schedules in one namespace. Each scenario continues where the previous one ended."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

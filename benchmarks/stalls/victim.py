@@ -4,8 +4,6 @@ Each argument is a peer's ``PID@ADDRESS``. A wait is a list of milliseconds: the
 CPU time of each peer's event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Fills a store with the reminders of ``make bench-far-ahead``, and with failures and changes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from itertools import cycle

@@ -3,8 +3,6 @@
 Real processes would use more CPU than the servers that they measure. etcd receives the same load over gRPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

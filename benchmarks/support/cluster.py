@@ -1,7 +1,5 @@
 """The z4 peers that the benchmarks run against."""
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import threading

@@ -3,8 +3,6 @@
 The requests are encoded by hand, because only a few fields of etcd's ``rpc.proto`` are needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Decides whether a series of measurements, such as the memory of a process, keeps growing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

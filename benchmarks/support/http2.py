@@ -4,8 +4,6 @@ On a small machine, an ordinary gRPC client would use as much CPU as the servers
 formats are defined in RFC 9113 §4.1 and §6.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

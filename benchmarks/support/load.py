@@ -1,7 +1,5 @@
 """Closed-loop load, in which each caller starts its next call as soon as the previous one returns."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """One caller of the real `Client.create`. It runs in a separate process, so that it can use any release."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

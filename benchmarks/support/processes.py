@@ -1,7 +1,5 @@
 """Observes the server processes under test: their CPU time, memory, children and ports."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

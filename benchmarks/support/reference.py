@@ -1,7 +1,5 @@
 """A temporary MySQL server on loopback, which the read benchmark compares with."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Iterable

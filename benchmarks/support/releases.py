@@ -1,7 +1,5 @@
 """The versions of z4 that a benchmark can run: the working tree, and revisions from the Git history."""
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Collects the results of several passes, and prints their medians, ranges and ratios."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

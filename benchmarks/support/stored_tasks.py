@@ -1,7 +1,5 @@
 """Writes many tasks directly into the state of a stopped peer, which is much cheaper than creating them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """The tasks that the benchmarks write, and their equivalent for systems that store plain values."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

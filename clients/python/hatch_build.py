@@ -3,8 +3,6 @@
 A symbolic link would not work, because Git for Windows checks out links as text files by default.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ A command goes to the shard's leader, on whichever host that is. A query goes to
 one. Requests and responses are opaque bytes that only the shard's state machine interprets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Collection, Mapping

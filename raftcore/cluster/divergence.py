@@ -4,8 +4,6 @@ The reconciler normally removes a difference within seconds. One that lasts need
 shard may tolerate fewer failures than the cluster's membership suggests.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterator
 from typing import Final

@@ -4,8 +4,6 @@ Each host reports its replicas, and each shard's leader also reports the shard's
 runs on the shard's leader. The change is rejected if the membership has changed since it was planned.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Collection, Iterable, Mapping

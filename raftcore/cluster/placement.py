@@ -10,8 +10,6 @@ shard. A partial shard has a configured number of replicas, on a subset of the h
 A replacement is promoted before a voter is demoted, and a voter that the quorum depends on is never demoted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

@@ -11,8 +11,6 @@ A departing host is removed from the first shard last. Otherwise, the other shar
 that never responds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -11,8 +11,6 @@ These are the keys and their values. Structured values are JSON::
     place/ID      a `ShardPlacement`, the last known placement of the shard
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -8,8 +8,6 @@ The data of a `COMMANDS` entry is a command group: the number of commands (4), t
 each), and the concatenated commands.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from zlib import crc32

@@ -1,7 +1,5 @@
 """Settings of the Raft algorithm for one replica. Rules that safety depends on are not configurable."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -10,8 +10,6 @@
   lacks entries it has acknowledged (Alagappan et al., FAST 2018).
 """
 
-from __future__ import annotations
-
 from raftcore.core.membership import VoteResult, all_members, is_voter, vote_result
 from raftcore.core.messages import (
     Message,

@@ -35,8 +35,6 @@
 `InvariantViolation` is not a `RaftError`. It indicates a bug, and halts the shard that detected it.
 """
 
-from __future__ import annotations
-
 from raftcore.core.types import NO_NODE, NodeId
 
 

@@ -1,7 +1,5 @@
 """The follower role: handling of entries, heartbeats and snapshots from the leader. Thesis §3.5, §5."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftcore.core.election import can_campaign, on_election_timeout, step_in_any_role

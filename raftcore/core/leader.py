@@ -3,8 +3,6 @@
 Thesis §3.5, §3.6 (log), §3.10 (transfer), §4 (membership), §5 (snapshots), §6.4 (reads).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftcore.core.election import step_in_any_role

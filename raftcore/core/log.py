@@ -9,8 +9,6 @@ cached in memory, up to a size limit. The terms of the whole log are stored as r
 `RaftLog.term` never reads from disk.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence

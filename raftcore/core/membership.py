@@ -4,8 +4,6 @@ The commit index, election results, read confirmations and quorum contact all re
 a majority has reached. A joint configuration requires both majorities. Thesis §4.3.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections.abc import Mapping, Sequence

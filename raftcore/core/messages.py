@@ -8,8 +8,6 @@ position, and followers echo it. Once a quorum has echoed a position, all reads 
 confirmed (etcd-io/raft #397).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftcore.core.types import Entry, Index, NodeId, ShardId, SnapshotMeta, Term

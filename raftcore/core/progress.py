@@ -10,8 +10,6 @@ A peer is in one of three states:
   caught up to the start of the log.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from enum import IntEnum

@@ -6,8 +6,6 @@ has echoed its position. Retries need no extra state, and an old reply cannot co
 #20418, etcd-io/raft #397).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass

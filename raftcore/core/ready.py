@@ -1,7 +1,5 @@
 """The output of the Raft core: the actions that ``RaftCore.ready`` asks the host to perform."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raftcore.core.messages import Message

@@ -17,8 +17,6 @@ leader stays. This matters because such a cluster could not elect another leader
 The monitor only samples the state of the replicas, so it adds no work to a write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import Enum

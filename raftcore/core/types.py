@@ -3,8 +3,6 @@
 Log indexes start at 1. Ranges are half-open, ``[lo, hi)``, and an index named ``last`` is inclusive.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import NamedTuple, NewType

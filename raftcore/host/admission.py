@@ -3,8 +3,6 @@
 The requesting host is either new, or a member that has lost its data and needs a new replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 

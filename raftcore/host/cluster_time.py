@@ -19,8 +19,6 @@ A clock is corrected only by an error that the network delay cannot explain. Mos
 *bases*: a time minus an uptime. Unlike a time, a base is constant for as long as the clocks are correct.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -6,8 +6,6 @@ Deleted data stays in RocksDB's files until they are merged, which may never hap
 module therefore also rewrites the files periodically to purge that data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

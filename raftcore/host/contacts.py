@@ -13,8 +13,6 @@ A removed replica keeps running while it has pending entries. A leader that remo
 removal when the entry is committed, but can report success only when it has applied the entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -7,8 +7,6 @@ The jobs that a host cannot safely continue after an error, such as writing the 
 stop the host instead. See `Host.fatal`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

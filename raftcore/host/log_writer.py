@@ -3,8 +3,6 @@
 Raft messages that depend on a write are sent only after the write is durable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -12,8 +12,6 @@ Entries are applied between turns, in time slices of bounded length. This module
 an idle shard does not slow down the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

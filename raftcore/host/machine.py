@@ -1,7 +1,5 @@
 """Defines the `StateMachine` interface, and a base class for state machines that store data in a table."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from pathlib import Path

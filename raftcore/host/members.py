@@ -1,7 +1,5 @@
 """Membership changes on the leader: adding, promoting and removing members, and transferring leadership."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext

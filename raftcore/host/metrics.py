@@ -4,8 +4,6 @@ Utilization is the busy fraction of the elapsed time, as in the saturation metri
 which component is the bottleneck.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

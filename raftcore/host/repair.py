@@ -10,8 +10,6 @@ healthy replica, it transfers leadership and replaces its state by a snapshot fr
 files are deleted only after the snapshot has been received and verified.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -13,8 +13,6 @@ A host creates its replica of a new shard at most once, so that the replica's vo
 never lost. A host that has lost its disk rejoins with a new ID, which no earlier entry contains.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

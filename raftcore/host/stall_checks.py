@@ -1,7 +1,5 @@
 """Runs the `StallMonitor` for the replicas of a host, and describes its findings."""
 
-from __future__ import annotations
-
 import asyncio
 
 import structlog

@@ -4,8 +4,6 @@ The log is often stored on a separate disk, and that disk may be missing or the 
 replicas is therefore deleted only after this check has passed.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -15,8 +15,6 @@ Errors are printed as one line on standard error. Keys and values are bytes. A v
 standard input.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

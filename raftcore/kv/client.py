@@ -1,7 +1,5 @@
 """A key-value client that finds the leader and retries writes idempotently with a request ID."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Sequence

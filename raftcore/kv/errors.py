@@ -15,8 +15,6 @@ The tree shows the class hierarchy. For each error, it states the effect of the 
     └── OutcomeUnknown          the request may have been applied; retry with the same request ID
 """
 
-from __future__ import annotations
-
 from raftcore import OutcomeUnknown, RaftError
 from raftcore.kv._pb import kv_pb2 as pb
 

@@ -18,8 +18,6 @@ The first byte of a row's key determines its kind::
     p                     the `Position`
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Collection, Iterator

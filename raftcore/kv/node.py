@@ -3,8 +3,6 @@
 Clients use the same address as the other members, so a follower can redirect them to the leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from dataclasses import replace

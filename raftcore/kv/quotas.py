@@ -5,8 +5,6 @@ must scan the existing keys, which the code calls *measuring*. Each command meas
 the usage is a lower bound until the scan is complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

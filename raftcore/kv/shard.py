@@ -3,8 +3,6 @@
 Writes go through the leader's log. Reads wait for the host's read barrier, so any member can serve them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, contextmanager

@@ -4,8 +4,6 @@ New changes are read once and distributed only to the watchers whose prefix matc
 behind or starts at an older index reads from the state machine's change history instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import Counter

@@ -1,7 +1,5 @@
 """The interface of log stores. One store holds the logs of all shards of a host."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

@@ -5,8 +5,6 @@ Changes are visible to reads immediately, and `commit` applies them atomically. 
 remaining commits are replayed from the Raft log.
 """
 
-from __future__ import annotations
-
 import shutil
 from bisect import bisect_left, insort
 from collections.abc import Generator, Iterator

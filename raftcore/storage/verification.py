@@ -5,8 +5,6 @@ A thread would therefore stall the event loop, so all but small checkpoints are 
 runs this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

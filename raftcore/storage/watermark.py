@@ -10,8 +10,6 @@ but never reports a false one. See Alagappan et al., "Protocol-Aware Recovery fo
 This module also decides how a host repairs a loss. Both the real log store and the simulator use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

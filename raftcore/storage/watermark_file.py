@@ -5,8 +5,6 @@ It is overwritten in place. The fields that change come first, so that an update
 if there are at most seven replicas.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import struct

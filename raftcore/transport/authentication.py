@@ -9,8 +9,6 @@ A host sends one proof for each of its secrets. Two hosts therefore accept each 
 one secret, which allows rotation without downtime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import json

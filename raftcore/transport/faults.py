@@ -3,8 +3,6 @@
 This lets applications be tested against a faulty cluster. Faults are not persisted, so a restart clears them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

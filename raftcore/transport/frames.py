@@ -6,8 +6,6 @@ type byte followed by fixed-size fields and, for a `Snapshot`, by its metadata. 
 so the frame's checksum does not cover entries. All integers are little-endian.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Retains channels between requests, so that each request needs no new connection and handshake."""
 
-from __future__ import annotations
-
 import asyncio
 
 from h2rpc.grpc_client import Channel

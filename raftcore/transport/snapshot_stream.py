@@ -5,8 +5,6 @@ carries a CRC-32. The receiver controls the pace, and can resume at any offset a
 Transfers use a dedicated connection, so that Raft messages never wait behind a file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import struct

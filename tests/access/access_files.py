@@ -1,7 +1,5 @@
 """Access files for tests."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

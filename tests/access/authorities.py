@@ -1,7 +1,5 @@
 """Issues certificates with chosen faults, as a CA other than ``z4 certs`` might."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

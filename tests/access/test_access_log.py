@@ -1,7 +1,5 @@
 """The access log stays bounded during a flood of failed logins."""
 
-from __future__ import annotations
-
 from structlog.testing import capture_logs
 
 from z4sql.access.access_log import AccessLog

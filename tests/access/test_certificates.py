@@ -1,7 +1,5 @@
 """The generation of development certificates."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 from contextlib import suppress

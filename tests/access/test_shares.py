@@ -1,7 +1,5 @@
 """Tests with in-process servers that limit how many connections and streams one user can hold."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for login throttling, in isolation and on in-process servers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """TLS contexts: certificate reloading, client authentication, session resumption and floods."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import ssl

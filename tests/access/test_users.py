@@ -1,7 +1,5 @@
 """The access file: parsing, reloading, grants, and the command that edits it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

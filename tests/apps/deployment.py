@@ -1,7 +1,5 @@
 """Runs the programs of an application that `make test-apps` has installed, next to three peers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Runs a DAG with Airflow's CeleryExecutor. The broker URL is the only setting that concerns z4."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

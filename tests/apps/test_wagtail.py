@@ -1,7 +1,5 @@
 """Runs Wagtail's project template, with z4 as the backend of its tasks."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the commits, compaction and erasure of a Delta Lake archive, without a cluster."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from contextlib import closing

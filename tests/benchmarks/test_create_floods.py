@@ -1,7 +1,5 @@
 """Tests that a flood of requests to create tasks neither causes an election nor starves other clients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the far-ahead benchmark at a small size, and shows that each of its checks can fail."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

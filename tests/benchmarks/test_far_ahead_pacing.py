@@ -1,7 +1,5 @@
 """Tests the arrivals and the capacity search of the far-ahead benchmark, under a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from types import SimpleNamespace

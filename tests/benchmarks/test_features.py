@@ -1,7 +1,5 @@
 """Runs each row of the table of features at its smallest size, and checks that no failure is timed."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

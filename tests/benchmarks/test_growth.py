@@ -1,7 +1,5 @@
 """Tests that the soak test's growth detector finds slow leaks and nothing else."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from random import Random

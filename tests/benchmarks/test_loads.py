@@ -1,7 +1,5 @@
 """Runs the loads of single tasks against one real peer, and checks that they count what the peer stores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests the arithmetic behind the figures and ratios that the benchmarks print."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The README and the advice on sizing state the figures that follow from the published results."""
 
-from __future__ import annotations
-
 import statistics
 
 import pytest

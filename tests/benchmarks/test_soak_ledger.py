@@ -1,7 +1,5 @@
 """Tests the rules of the soak's ledger with planted histories."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.far_ahead.ledger import CheckFailed, State

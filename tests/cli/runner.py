@@ -1,7 +1,5 @@
 """Runs ``z4`` and ``z4t`` in the test process, which avoids the cost of starting an interpreter."""
 
-from __future__ import annotations
-
 import io
 import sys
 from pathlib import Path

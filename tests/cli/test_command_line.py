@@ -1,7 +1,5 @@
 """Tests for the messages and exit codes of `z4` and `z4t` on invalid usage and startup failures."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that the help of `z4` and `z4t` is complete and that its examples are valid."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import re

@@ -1,7 +1,5 @@
 """Tests the output, effects and exit codes of z4t commands against a real peer."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

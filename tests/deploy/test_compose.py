@@ -1,7 +1,5 @@
 """Tests the container image and ``docker-compose.yaml``, after `make test-compose` has built the image."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

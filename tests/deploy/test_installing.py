@@ -1,7 +1,5 @@
 """Tests that z4 runs with only its declared dependencies, and that make finds a supported Python."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shutil

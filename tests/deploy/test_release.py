@@ -1,7 +1,5 @@
 """Tests the release workflow and the make targets that it runs. `test_distributions.py` is `make dist`."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the runner of `make release-check` with cheap commands in a temporary repository."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Checks the command lines in the documentation with the parsers of z4's programs."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import re

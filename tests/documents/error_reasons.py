@@ -1,7 +1,5 @@
 """Finds the error reasons that the code declares."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

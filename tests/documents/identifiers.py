@@ -6,8 +6,6 @@ docstrings, or in the page's own examples. A single lowercase word is not checke
 value.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import pkgutil

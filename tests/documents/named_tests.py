@@ -1,7 +1,5 @@
 """Validates the tests that documents cite, as ``path::test`` or a golden script under ``tests/``."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache

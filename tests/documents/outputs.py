@@ -1,7 +1,5 @@
 """Compares the output of an example with the output that a page shows."""
 
-from __future__ import annotations
-
 import re
 
 EXAMPLE_DIRECTORY = "/home/ada/shop"

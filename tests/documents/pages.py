@@ -1,7 +1,5 @@
 """Parses the Markdown pages of the documentation into code blocks, code spans, links and headings."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections import Counter

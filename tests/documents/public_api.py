@@ -6,12 +6,11 @@ separate from ``make reference``, so that a change of an interface is always a d
 Each line is one fact and names its subject, so that a diff is readable without context.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import inspect
 import re
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
 from importlib import import_module
@@ -184,10 +183,13 @@ def _list_routes() -> Iterator[str]:
 
 
 def _list_settings() -> Iterator[str]:
+    types = get_annotations(Settings, format=Format.STRING)
     for setting in fields(Settings):
         # A default with spaces is a description, whose wording may change.
         default = setting.metadata["default"] or "not set"
-        yield f"{PREFIX}{setting.name.upper()}: {setting.type}" + f" = {default}" * (" " not in default)
+        yield (
+            f"{PREFIX}{setting.name.upper()}: {types[setting.name]}" + f" = {default}" * (" " not in default)
+        )
 
 
 def _list_helm_values(section: dict[str, Any], prefix: str = "") -> Iterator[str]:
@@ -226,7 +228,8 @@ def _list_formats() -> Iterator[str]:
     yield f"peer protocol {versions.RELEASES[-1].peer_protocol}"
     yield f"task record {RECORD_VERSION}"
     yield f"encrypted value {encryption._PREFIX.decode()}"
-    yield from (f"backup manifest {field.name}: {field.type}" for field in fields(BackupInfo))
+    for name, kind in get_annotations(BackupInfo, format=Format.STRING).items():
+        yield f"backup manifest {name}: {kind}"
     yield from (f"archive column {field.name}: {field.type}" for field in SCHEMA)
 
 

@@ -4,8 +4,6 @@ The definitions are read from the source, because the docstrings of attributes d
 `inspect` formats signatures differently in each version of Python.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

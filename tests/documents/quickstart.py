@@ -1,7 +1,5 @@
 """Runs the code and the commands of docs/quickstart.md, and compares their output with the page."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Follows a page from top to bottom as a reader does. CONTRIBUTING.md describes the conventions."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -3,8 +3,6 @@
 Each page starts with a handwritten introduction. Everything after its `MARKER` is replaced.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import html

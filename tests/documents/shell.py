@@ -1,7 +1,5 @@
 """Runs shell commands as a reader does, in terminals that share a directory and variables."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """Executes the SQL examples of the documentation."""
 
-from __future__ import annotations
-
 import pymysql
 
 from z4sql.mysql.errors import ReplicaUnavailable

@@ -1,7 +1,5 @@
 """Checks docs/reference/errors.md against the messages, reasons and exception classes in the code."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Runs the examples of tests/README.md, each of which is a test module."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the guide to the gRPC API with grpcurl, protoc and the generated stubs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 Select a page with ``-k NAME``.
 """
 
-from __future__ import annotations
-
 import inspect
 from pathlib import Path
 from typing import NamedTuple

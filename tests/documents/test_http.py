@@ -1,7 +1,5 @@
 """Runs the examples of the HTTP API and key-value store guides against a peer and checks their output."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

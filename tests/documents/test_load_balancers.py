@@ -1,7 +1,5 @@
 """Runs the documented configuration of a load balancer with the real HAProxy."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

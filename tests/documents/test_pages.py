@@ -3,8 +3,6 @@
 Select a page with ``-k NAME``.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Compares the interfaces in the code with their checked-in listing, so that none changes by accident."""
 
-from __future__ import annotations
-
 from difflib import unified_diff
 
 import pytest

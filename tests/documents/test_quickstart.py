@@ -1,7 +1,5 @@
 """Follows docs/quickstart.md with a real peer, and checks the metrics reference against that peer."""
 
-from __future__ import annotations
-
 import re
 import urllib.request
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The demo uses free ports and this environment. ``make test`` gets only a dry run
 runs the Compose command.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Checks the structure of the documentation and its generated reference, without building the site."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

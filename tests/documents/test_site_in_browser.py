@@ -1,7 +1,5 @@
 """Builds the documentation site, and checks its search, callouts and diagrams in a real browser."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Checks that docs/verification.md and tests/checklists.md are complete, and cite existing tests."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The SQL statements of the troubleshooting guide."""
 
-from __future__ import annotations
-
 import re
 
 from tests.system.support.releases import ROOT

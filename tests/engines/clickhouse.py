@@ -3,8 +3,6 @@
 The examples run in chDB, which is ClickHouse packaged as a library.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The clusters have tasks at every stage of their life cycle. Some are unfinished,
 archived, some are in both a cluster and its archive, and some remain only in the archive.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

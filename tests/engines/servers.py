@@ -1,7 +1,5 @@
 """Starts the S3-compatible server and Trino, which `make test-engines` installs into ``.engines``."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the table ``archived_tasks`` with an archive on an S3-compatible server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

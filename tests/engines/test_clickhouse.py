@@ -3,8 +3,6 @@
 The examples query two clusters whose archives are in a local directory.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

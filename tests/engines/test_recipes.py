@@ -4,8 +4,6 @@
 from the document, and change only its addresses, paths and credentials.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

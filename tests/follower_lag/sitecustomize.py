@@ -5,8 +5,6 @@ The fixture ``lagging_followers`` puts this directory on the ``PYTHONPATH`` of t
 imports this module at startup.
 """
 
-from __future__ import annotations
-
 import runpy
 from collections import deque
 from pathlib import Path

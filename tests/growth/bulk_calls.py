@@ -1,7 +1,5 @@
 """Operations whose number of tasks or schedules is proportional to the scale of their cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Operations on a few tasks or schedules, among the unrelated data of their namespace."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Loads the pages of the console in a real browser."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from playwright.sync_api import Browser

@@ -1,7 +1,5 @@
 """A real peer that has unrelated data of a given scale, and whose work is counted."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The recipes of the guides on reminders and Celery, and idle workers. The code is taken from the guides."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Checks that the calls of a client do not grow with the number of its threads, greenlets and functions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -5,8 +5,6 @@ the SQL process, the leader's background jobs and the calls of workers, but no p
 Run pytest with ``-rP`` to see them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace

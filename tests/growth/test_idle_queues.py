@@ -1,7 +1,5 @@
 """Checks how the calls of an idle Celery worker grow with its queues."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """A fake clock for the tests of time limits."""
 
-from __future__ import annotations
-
 
 class Clock:
     """A fake clock that advances only when simulated work is done."""

@@ -1,7 +1,5 @@
 """An ASGI application that describes the requests that it receives."""
 
-from __future__ import annotations
-
 from h2rpc.asgi import Receive, Scope, Send
 
 

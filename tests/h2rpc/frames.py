@@ -1,7 +1,5 @@
 """Helpers to build and read raw HTTP/2 frames, including invalid ones (RFC 9113 §4.1, §6)."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncIterator

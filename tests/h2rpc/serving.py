@@ -1,7 +1,5 @@
 """A gRPC test service, with helpers that serve it in-process on h2rpc or on grpcio."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that a listener bounds the total memory of its clients, and evicts only the clients at fault."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Tests for the limits on the work that one connection does per event loop iteration."""
 
-from __future__ import annotations
-
 import pytest
 
 from h2rpc.engine import MAX_OUTPUT_BYTES, PROTOCOL_ERROR, Headers, Http2Engine

@@ -1,7 +1,5 @@
 """gRPC conformance tests that run grpcio's client against both h2rpc and grpcio's server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

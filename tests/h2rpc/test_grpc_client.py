@@ -1,7 +1,5 @@
 """Tests for the h2rpc gRPC client against scripted servers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

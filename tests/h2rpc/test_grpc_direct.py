@@ -1,7 +1,5 @@
 """Tests that unary calls whose handlers respond through a callback look like ordinary gRPC calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

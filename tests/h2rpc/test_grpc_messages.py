@@ -1,7 +1,5 @@
 """Tests for assembling and decompressing gRPC messages."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import random

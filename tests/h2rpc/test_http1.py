@@ -1,7 +1,5 @@
 """Tests the framing of HTTP/1.1 requests, with and without the handler that bypasses ASGI."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

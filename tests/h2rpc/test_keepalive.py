@@ -1,7 +1,5 @@
 """Tests the default keepalive timeouts of a connection, under a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

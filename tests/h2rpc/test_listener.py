@@ -1,7 +1,5 @@
 """Tests that a slow, broken or hostile client affects only its own connection to a `Listener`."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re

@@ -4,8 +4,6 @@ The listener and its clients are real. Only work advances the clock, so the mach
 The tests use uvloop, as peers do. With asyncio's loop, Nagle's algorithm would delay responses in real time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """Tests that `ReadScheduler` bounds the work per loop iteration and serves new clients first."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Awaitable, Iterable

@@ -4,8 +4,6 @@ The product stops a query by killing its engine process. These classes interrupt
 enough for the queries of the tests. ``tests/sql/engines`` tests the processes.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Tests of the size of a result, on which the limits of both protocols depend."""
 
-from __future__ import annotations
-
 import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st

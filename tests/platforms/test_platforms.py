@@ -1,7 +1,5 @@
 """The checkout, the client and the workers depend on nothing that Windows lacks."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """One cause has one fingerprint, and different causes have different ones."""
 
-from __future__ import annotations
-
 import runpy
 import traceback
 from http import HTTPStatus

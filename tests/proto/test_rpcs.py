@@ -1,7 +1,5 @@
 """The RPC declarations agree with the protobuf descriptors and with the rules that apply to all RPCs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

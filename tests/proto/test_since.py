@@ -1,7 +1,5 @@
 """The server and the client reject the same RPCs and fields until the cluster version supports them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ synced ones. ``crash`` drops a suffix of the unsynced batches, so the result is 
 includes every synced one. ``lose_synced`` also drops synced batches, to simulate a damaged disk.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Mapping, Sequence

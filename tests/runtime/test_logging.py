@@ -1,7 +1,5 @@
 """Tests for changing the log level at runtime and for logging to a pipe that is not being read."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

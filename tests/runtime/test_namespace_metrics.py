@@ -1,7 +1,5 @@
 """Tests for the limit on the number of namespaces that get their own label in the metrics."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

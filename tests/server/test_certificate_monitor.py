@@ -1,7 +1,5 @@
 """A peer reports an unusable certificate when it loads it, and the time at which connections will fail."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Tests for settings: precedence of flags, variables, file and defaults, and errors that name the source."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

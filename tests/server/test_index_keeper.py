@@ -1,7 +1,5 @@
 """Tests the leader's maintenance of the search index with its production periods, under a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the memory settings reach both processes of a real peer, and that metrics show their memory."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for a peer's startup checks and for the error handling of its background loops."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

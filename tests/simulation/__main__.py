@@ -1,7 +1,5 @@
 """Simulate whole peers: search new seeds, or replay the given seeds and scripted cases."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

@@ -1,7 +1,5 @@
 """An application that writes tasks and keys, and verifies z4's guarantees for them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ A change of z4 changes what a seed does, so every fault that a seed finds become
 healthy cluster whose leader is the first machine, and is followed by the same checks as a seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Inspections of a cluster. Each ``find`` function describes a problem, or returns an empty string."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The machines that are meant to be members, and the resources that they share."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Temporary faults of processes, links and disks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

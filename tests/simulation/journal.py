@@ -1,7 +1,5 @@
 """The merged log of all processes, and the first failure of a run."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import traceback

@@ -4,8 +4,6 @@ Each seed uses only a few kinds of faults and procedures, so that these occur re
 (Groce et al., "Swarm Testing", 2012).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

@@ -1,7 +1,5 @@
 """The procedures of docs/how-to/run-a-cluster.md and docs/reference/cluster.md."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack

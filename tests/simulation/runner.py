@@ -1,7 +1,5 @@
 """Runs each seed or case in a fork, so that all start from the same state and a crash ends only one."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Clusters of whole peers recover from scripted and random faults. `make sim-peers` searches new seeds."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """One run of the simulation: a cluster forms, a script disturbs it, and it must recover completely."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

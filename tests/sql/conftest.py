@@ -1,7 +1,5 @@
 """Shared fixtures for the SQL tests: an empty query service, and z4 and MySQL for comparisons."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import replace

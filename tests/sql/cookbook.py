@@ -1,7 +1,5 @@
 """The sample data for the cookbook's recipes, and the formatting of their results."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ DBeaver 24.2.3 sent those statements to a peer with the demo's 32,581 tasks. The
 namespaces and values, so that each filter selects some of them and rejects others.
 """
 
-from __future__ import annotations
-
 import json
 
 from tests.mysql.front_driver import NOW_US

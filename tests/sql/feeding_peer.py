@@ -1,7 +1,5 @@
 """A minimal peer for the SQL process: a task state machine, an in-memory log and the change feed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Generates awkward JSON documents, and the many spellings of a condition on one of their fields."""
 
-from __future__ import annotations
-
 import json
 import random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Table definitions and helpers for the planner tests."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime, tzinfo
 from functools import cache

@@ -1,7 +1,5 @@
 """Observes the SQL process, its template and its engine processes through /proc."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

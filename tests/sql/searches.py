@@ -1,7 +1,5 @@
 """Generates values, payloads and conditions that are difficult for the search index."""
 
-from __future__ import annotations
-
 import json
 import random
 

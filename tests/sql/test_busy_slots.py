@@ -1,7 +1,5 @@
 """Tests with real clients that stalled readers and long queries cannot lock a user out of SQL."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@
 diff afterward.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a client receives, byte for byte, the results that were recorded from MySQL."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

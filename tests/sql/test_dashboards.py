@@ -1,7 +1,5 @@
 """Tests that every query in the Grafana dashboards runs and that every metric they use exists."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

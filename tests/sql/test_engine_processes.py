@@ -1,7 +1,5 @@
 """Tests through a MySQL client that a stopped or crashed query harms no other client."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests on a real SQL process that queries can be stopped and that none blocks other clients."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

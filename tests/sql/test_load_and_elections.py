@@ -1,7 +1,5 @@
 """Tests that endless queries, memory-hungry queries and packet floods on all peers do not stall Raft."""
 
-from __future__ import annotations
-
 import json
 import random
 import socket

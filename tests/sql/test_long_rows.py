@@ -1,7 +1,5 @@
 """A query that retains nothing stays within the limits of a peer with 1 GB, however long its rows are."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Sequence

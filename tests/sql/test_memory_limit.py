@@ -1,7 +1,5 @@
 """No expression makes the SQL process or an engine process grow by more than the memory limit."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

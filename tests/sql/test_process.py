@@ -1,7 +1,5 @@
 """Tests of the SQL process with a peer and real clients: replication, restarts and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

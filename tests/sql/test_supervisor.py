@@ -1,7 +1,5 @@
 """Tests of what a MySQL client experiences while the SQL process is not ready. The processes are scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Tests when the peer considers its SQL process stuck, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any

@@ -7,8 +7,6 @@ long results and for results that depend on the time or on earlier statements.
 operated through its user interface. Only the connection IDs of KILL were changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

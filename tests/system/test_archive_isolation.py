@@ -1,7 +1,5 @@
 """Tests that a tenant cannot attack the operator's archiver through the tenant's own `Archive` record."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import timedelta

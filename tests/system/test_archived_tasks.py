@@ -3,8 +3,6 @@
 The tests also check that a query cannot read a file directly by its path.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pymysql

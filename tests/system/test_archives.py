@@ -4,8 +4,6 @@ The tests read Parquet archives with DuckDB, and Delta Lake archives with the qu
 ``deltalake`` package.
 """
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import json

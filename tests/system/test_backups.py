@@ -1,7 +1,5 @@
 """Tests for backing up a running cluster, restoring it, and recovering from a single peer."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

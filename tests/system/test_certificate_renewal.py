@@ -1,7 +1,5 @@
 """An operator sees a bad renewal of the certificates in the log, in ``z4t status`` and in the metric."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

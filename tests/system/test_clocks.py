@@ -3,8 +3,6 @@
 The cluster must report that peer, keep its timestamps and durations correct, and lose no task.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import time

@@ -1,7 +1,5 @@
 """Tests through the SQL port that a result leaves nothing out in silence."""
 
-from __future__ import annotations
-
 import random
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """A new worker of each kind starts and finishes tasks whenever the documentation promises deliveries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

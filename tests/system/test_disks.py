@@ -1,7 +1,5 @@
 """Tests that damaged, full, failing or slow disks and power cuts lose no acknowledged writes."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

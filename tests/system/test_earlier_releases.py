@@ -1,7 +1,5 @@
 """Tests that the data directories and backups of every release since 0.8.0 open directly."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """A new cluster reports that it is ready only when it can survive the loss of a peer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

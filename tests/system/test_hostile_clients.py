@@ -1,7 +1,5 @@
 """Tests that hostile clients cannot exhaust the memory of a real peer with TLS and an access file."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """Tests of the leader's job for the search index, with real peers."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Bugs in the background jobs of a real peer and its SQL process appear in the log and in the metrics."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """End-to-end test of peers that are given the same addresses to join: first start, removal and rejoining."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

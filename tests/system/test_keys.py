@@ -3,8 +3,6 @@
 Peers and balancers fail during the tests.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that acknowledged writes survive kills at every sync, random kills and a paused leader."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import signal

@@ -1,7 +1,5 @@
 """Tests that the history checker accepts a valid history and identifies each injected violation."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Callable

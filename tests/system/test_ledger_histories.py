@@ -8,8 +8,6 @@ A failure prints its seed and saves the history. To replay it, run
 ``LEDGER_SEED=SEED pytest tests/system/test_ledger_histories.py -k NAME``.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

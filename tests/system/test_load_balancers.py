@@ -1,7 +1,5 @@
 """Every client works through one address that also leads to peers that cannot serve it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests that tasks that outlive the retained log survive a rolling restart, with each kind of worker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests a peer that loses its data directories while it is still configured to bootstrap."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

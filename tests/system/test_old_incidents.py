@@ -1,7 +1,5 @@
 """Tests the alerts and the explanations for incidents that are investigated days later."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

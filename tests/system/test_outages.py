@@ -1,7 +1,5 @@
 """Tests that a worker's handlers survive a short outage, and stop before a leader releases their tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Tests for network partitions between real peers that run in separate network namespaces."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

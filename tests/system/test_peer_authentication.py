@@ -1,7 +1,5 @@
 """Tests that a certificate from the peers' CA is not enough to impersonate a peer without the peer token."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

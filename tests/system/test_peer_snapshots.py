@@ -1,7 +1,5 @@
 """Tests that a peer that is too far behind the log gets a snapshot, and that its SQL process catches up."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A peer works without the system calls that only Linux has."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the leader prefetches nothing for a worker of 0.11.0 until the cluster can return tokens."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

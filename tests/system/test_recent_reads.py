@@ -1,7 +1,5 @@
 """Reads through every interface from a peer that is cut off, which must not present old data as current."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

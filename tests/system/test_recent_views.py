@@ -1,7 +1,5 @@
 """Tests that the README's statement and the recent views find tasks that were due a month ago."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pymysql

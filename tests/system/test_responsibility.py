@@ -1,7 +1,5 @@
 """Checks that explanations and alerts name the task or the Celery worker that is responsible."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests authentication and authorization over gRPC and SQL on three peers with TLS."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

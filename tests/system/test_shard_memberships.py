@@ -1,7 +1,5 @@
 """The built-in shards reach their intended membership after peers have moved, or z4 reports why not."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests the documented example of a shard on a subset of the peers, including peer failures."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests a cluster of real peers on a network with high latency."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

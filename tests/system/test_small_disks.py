@@ -4,8 +4,6 @@ A peer with low disk space reports the problem and gives up leadership. Requests
 until space is reclaimed.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

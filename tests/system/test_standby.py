@@ -3,8 +3,6 @@
 To see the measurements, run this module with ``-s``.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import shlex

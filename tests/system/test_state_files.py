@@ -4,8 +4,6 @@ Damage must be reported and repaired, and must never be copied to another peer. 
 from the files.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

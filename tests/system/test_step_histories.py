@@ -4,8 +4,6 @@
 `AsyncDelivery.store_step`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

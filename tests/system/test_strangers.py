@@ -1,7 +1,5 @@
 """Tests that request floods, authenticated or not, neither cause an election nor starve clients."""
 
-from __future__ import annotations
-
 import gzip
 import selectors
 import socket

@@ -1,7 +1,5 @@
 """Tests how a peer handles its host environment: signals, variables, directories and networking."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 Every test runs against the peer on which the incidents happened, and against one restored from its backup.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests that load, leases and stored features survive a rolling upgrade, a rollback and a restore."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

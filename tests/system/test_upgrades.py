@@ -1,7 +1,5 @@
 """Tests rolling upgrades from the previous release under load, and their rollback."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Tests a cluster of real processes end to end: formation, writes, failover and rejoining."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Child processes never import code from the working directory, which other users may be able to write to."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The checks cover the indexes, the separately stored payloads, the pointers to re
 keys, the counters, and the lanes. A lane holds the unfinished tasks of one group or limit key.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Iterator

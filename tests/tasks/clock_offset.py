@@ -4,8 +4,6 @@ In production, the offset between wall-clock time and monotonic cluster time is 
 A test passes ``offset_us=0`` to a fixture if it covers the fast paths of that case, or compares stored bytes.
 """
 
-from __future__ import annotations
-
 from raftcore import Batch
 from z4sql.tasks.formats.clock_steps import CLOCK_KEY, NEVER_SET
 from z4sql.tasks.machine import TaskMachine

@@ -1,7 +1,5 @@
 """Payloads that are as expensive as possible to index for their size."""
 
-from __future__ import annotations
-
 import bz2
 import json
 from base64 import b64encode

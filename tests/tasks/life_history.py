@@ -4,8 +4,6 @@ Each command is applied to the model as soon as it is generated, before any real
 command can therefore act on a task that an earlier command in the same log entry created or changed.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

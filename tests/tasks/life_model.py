@@ -1,7 +1,5 @@
 """A dict-based reference model of the task lifecycle, independent of storage keys and records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Hypothesis strategies that generate arbitrary task records."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from z4sql.proto.fields import Extra

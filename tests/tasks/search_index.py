@@ -1,7 +1,5 @@
 """Runs the leader's job for the search index on a bare state machine, and checks the index's rows."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that the cluster version is the highest version in the log, on all replicas and after restarts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

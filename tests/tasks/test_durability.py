@@ -4,8 +4,6 @@ The recovered state must be the result of applying a prefix of the log, and that
 entry that was synced to disk.
 """
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -4,8 +4,6 @@ During a rolling upgrade, replicas of both releases apply the same log. They mus
 store the same bytes.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import random

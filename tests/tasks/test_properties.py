@@ -4,8 +4,6 @@ The two must agree however the log entries are grouped when they are applied, an
 restarts.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Hashable
 from contextlib import closing

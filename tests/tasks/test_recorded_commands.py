@@ -9,8 +9,6 @@ Only the release in development may be recorded again, after a change to the eff
 resolve a merge conflict. To do so, run ``python -m tests.tasks.test_recorded_commands``.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 import zlib

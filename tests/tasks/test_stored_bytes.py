@@ -4,8 +4,6 @@ The file has the bytes that release 0.8.0 wrote at cluster version 9, which ever
 never changes. ``python -m tests.tasks.test_stored_bytes`` has recorded it.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from hashlib import blake2b

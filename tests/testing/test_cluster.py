@@ -1,7 +1,5 @@
 """Tests for `TestCluster`, which applications use in their own tests."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

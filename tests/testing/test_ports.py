@@ -1,7 +1,5 @@
 """Tests that ports for test servers are free, unique and outside the ephemeral range."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import subprocess

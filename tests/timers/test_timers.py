@@ -1,7 +1,5 @@
 """Tests that every listed timer exists, and that a process has its real value only on request."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

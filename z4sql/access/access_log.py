@@ -1,7 +1,5 @@
 """Audit events for logins, failed logins and permission denials."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

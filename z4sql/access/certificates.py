@@ -1,7 +1,5 @@
 """Generates a certificate authority (CA) and peer and client certificates for development."""
 
-from __future__ import annotations
-
 import datetime
 import errno
 import ipaddress

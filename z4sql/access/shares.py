@@ -1,7 +1,5 @@
 """Prevents one user from exhausting a limit that applies to a whole peer, such as its connection limit."""
 
-from __future__ import annotations
-
 from z4sql.access.users import PEER, User
 from z4sql.fairness.shares import HELD_PER_FREE
 

@@ -4,8 +4,6 @@ The delay comes before a password is checked, not before the failure is reported
 nothing from disconnecting early, and concurrent attempts are checked no faster than sequential ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, OrderedDict
 from ipaddress import IPv6Network

@@ -1,7 +1,5 @@
 """Enters an application's lifespan around the tasks that a test runs inside `App.capture`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator

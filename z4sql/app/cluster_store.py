@@ -1,7 +1,5 @@
 """Creates and reads an application's tasks in a cluster."""
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import suppress

@@ -5,8 +5,6 @@ function's namespace. The cluster then creates that task in ``APP.FUNCTION.on_de
 makes a task dead. Producers can also write there, so the hook trusts its task no more than any other.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence

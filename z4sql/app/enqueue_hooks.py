@@ -1,7 +1,5 @@
 """Runs the functions with which an application adds metadata to each task that it enqueues."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

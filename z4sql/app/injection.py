@@ -1,7 +1,5 @@
 """Separates the parameters that the caller of a task passes from those that a decorator injects."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection
 from functools import partial, update_wrapper

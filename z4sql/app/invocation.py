@@ -1,7 +1,5 @@
 """Converts the payloads and results of a task function, and calls the function for a delivered task."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Collection, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Selects archived rows by a condition that the operator of ``z4 archive --erase`` has written."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -11,8 +11,6 @@ statistics only for the namespace and two timestamps, and it never records the c
 This module requires the optional package ``deltalake``.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import uuid

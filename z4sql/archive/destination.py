@@ -1,7 +1,5 @@
 """Stores an archive as plain Parquet files in a local directory or an object store."""
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Writes tasks to Parquet files, with the same column names as the SQL table `tasks`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Builds and validates the names of archive folders and files, for both the archiver and the server."""
 
-from __future__ import annotations
-
 import re
 from hashlib import blake2b
 from pathlib import PurePosixPath

@@ -1,7 +1,5 @@
 """Finds and opens the data files of an archive, in either the plain Parquet or the Delta Lake format."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import date

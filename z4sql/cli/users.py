@@ -1,7 +1,5 @@
 """``z4 user add``: creates the users and credentials of an access file."""
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import json

@@ -5,8 +5,6 @@ Data goes to stdout, and one-line errors go to stderr. The exit codes are 0 (suc
 denied) and 130 (interrupted).
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

@@ -1,7 +1,5 @@
 """The data classes that describe a cluster, its members and its shards."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from z4sql.proto import z4_pb2 as pb

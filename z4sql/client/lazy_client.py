@@ -1,7 +1,5 @@
 """One client for both the blocking and the async functions of a framework."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Detects that a lease may have expired, using only the clock of the lease's holder."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

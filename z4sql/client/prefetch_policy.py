@@ -6,8 +6,6 @@ only for tasks that are short and many, so a worker prefetches only while its re
 The Celery transport imports this module, also in producers, so it must import neither gRPC nor the worker.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Makes the steps of bulk calls take turns, so that an ordinary write waits for at most one of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

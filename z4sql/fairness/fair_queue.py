@@ -1,7 +1,5 @@
 """A round-robin queue, in which the backlog of one tenant does not delay the items of another."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Limits the part of a shared resource that one tenant can hold."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Lets a long loop share the event loop with Raft and with other calls."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

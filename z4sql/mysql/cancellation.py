@@ -4,8 +4,6 @@ Planning and scans run in threads of the SQL process, which cannot be killed. Th
 process if one of them continues for too long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

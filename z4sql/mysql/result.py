@@ -1,7 +1,5 @@
 """The results of statements, and the stream of batches that carries their rows to the client."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ A worker computes the fingerprint from the complete exception. If it sends none,
 the texts of the nack, with the same result unless the traceback was truncated or the texts lack the status.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Derives the task of an ``on_dead`` hook from a dead task. These rules affect the replicated state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from json.encoder import encode_basestring
 from typing import Final

@@ -1,7 +1,5 @@
 """Looks up the request and response classes of an RPC."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from google.protobuf.descriptor import MethodDescriptor

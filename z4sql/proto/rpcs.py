@@ -7,8 +7,6 @@ protobuf. `z4sql.server.rpc.methods`, `z4sql.server.rpc.auth` and `z4sql.server.
 declarations, and ``tests/proto/test_rpcs.py`` fails if they disagree with the protobuf descriptors.
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, StrEnum, auto
 from typing import Final, Literal, Self

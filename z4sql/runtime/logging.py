@@ -1,7 +1,5 @@
 """Structured logging to standard error that never blocks the process."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Applies the cache sizes to the stores of a server process, releases unused memory and measures the rest."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """The Prometheus metrics of a peer, and collectors that are cheap enough for the hot paths."""
 
-from __future__ import annotations
-
 import platform
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence, Set

@@ -3,8 +3,6 @@
 Clients can create any number of namespaces, so only a limited number of them get their own label value.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field

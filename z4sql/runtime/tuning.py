@@ -3,8 +3,6 @@
 Entry points import this module before any library, so it must stay cheap to import.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -4,8 +4,6 @@ The prediction assumes that all peers have the same CA file. OpenSSL makes the d
 peer with itself. This module explains the result, and adds the cases in which grpcio is stricter.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress

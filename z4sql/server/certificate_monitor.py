@@ -1,7 +1,5 @@
 """Reports whether the certificates that a peer has loaded are usable, and when they expire."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

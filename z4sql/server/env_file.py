@@ -4,8 +4,6 @@ systemd, Docker Compose and shells disagree about escapes, variables and comment
 they would read differently is rejected.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

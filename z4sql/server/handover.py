@@ -1,7 +1,5 @@
 """Prepares this peer for a voluntary transfer of leadership, whatever the reason for the transfer."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import AbstractAsyncContextManager, nullcontext
 

@@ -1,7 +1,5 @@
 """The leader's background job that records delays in the history of changes, and deletes its old rows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """The entry point of the peer process: logging, signals, the event loop and the exit code."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Keeps the list of the other members' TLS certificates up to date."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Loads the users, peer tokens and TLS certificates that a peer uses for authentication."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property

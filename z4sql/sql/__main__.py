@@ -1,7 +1,5 @@
 """Entry point of the SQL process (``python -m z4sql.sql``), which a peer starts automatically."""
 
-from __future__ import annotations
-
 import os
 import sys
 

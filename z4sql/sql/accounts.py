@@ -1,7 +1,5 @@
 """Applies the access file to MySQL logins: passwords, throttling, connection limits and the audit log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from secrets import token_bytes

@@ -1,7 +1,5 @@
 """The options that a peer passes to its SQL process."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 from pathlib import Path

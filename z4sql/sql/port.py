@@ -1,7 +1,5 @@
 """The peer's MySQL port, which stays open while the SQL process starts or restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

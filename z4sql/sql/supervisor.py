@@ -1,7 +1,5 @@
 """Starts and restarts a peer's SQL process. A failure of that process never stops the peer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Decides from the events of a SQL process whether it is stuck and must be killed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any, Final

@@ -10,8 +10,6 @@
     └── UnsupportedCommand     the log holds a command of a newer version; the replica must halt, not skip it
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 

@@ -1,7 +1,5 @@
 """An adjustable clock that a test process shares with the peer process under test."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

@@ -1,7 +1,5 @@
 """A single-peer cluster for tests, with its own process, temporary directory, ports and adjustable clock."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The child process of a `TestCluster`: a peer whose clock the test process can advance."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Fixtures for pytest. Add ``pytest_plugins = ["z4sql.testing.plugin"]`` to the top-level conftest.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

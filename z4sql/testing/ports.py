@@ -6,8 +6,6 @@ To prevent two test processes from choosing the same port, a process locks the c
 file until it exits.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import secrets

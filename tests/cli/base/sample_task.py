@@ -1,7 +1,5 @@
 """A task with fixed times, for the tests of z4t's output."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from z4sql.client import Task

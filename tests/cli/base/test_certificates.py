@@ -1,7 +1,5 @@
 """Tests that both sides of a TLS connection report it when one side's certificate has expired."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import ssl

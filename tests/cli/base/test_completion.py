@@ -1,7 +1,5 @@
 """The scripts of ``z4t completion``, in real shells."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A repeated flag accumulates its values or is an error, in every command of every program."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 

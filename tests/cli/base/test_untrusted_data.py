@@ -1,7 +1,5 @@
 """Stored data cannot control a terminal or a spreadsheet, and an export does not rerun finished tasks."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """A stub peer for the tests of administrative commands."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

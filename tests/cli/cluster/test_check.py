@@ -1,7 +1,5 @@
 """Tests for the verdict that `z4t check` derives from the members' responses."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.cluster.stub_peer import responding

@@ -1,7 +1,5 @@
 """Tests that ``z4 recover`` reports why it cannot proceed, and changes nothing in that case."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the options of ``z4 demo``. The tests of the README run it without options."""
 
-from __future__ import annotations
-
 import csv
 import io
 import os

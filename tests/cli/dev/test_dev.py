@@ -1,7 +1,5 @@
 """Tests for ``z4 dev``."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

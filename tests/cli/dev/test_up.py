@@ -1,7 +1,5 @@
 """Tests for parsing ``z4 up`` cluster files, and for errors that name the line and field."""
 
-from __future__ import annotations
-
 from dataclasses import astuple
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Builds the endpoint of ``z4 push`` from command-line arguments."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Tests for the periodic rounds of ``z4 archive`` when it runs as a service."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from asyncio import Event
 from datetime import timedelta

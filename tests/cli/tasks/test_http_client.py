@@ -1,7 +1,5 @@
 """Tests for ``z4 push`` as an HTTP client, against real HTTP servers."""
 
-from __future__ import annotations
-
 import gzip
 import re
 import socket

@@ -1,7 +1,5 @@
 """Tests that changing many tasks by their IDs takes few calls, and has the result of changing each alone."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections import Counter

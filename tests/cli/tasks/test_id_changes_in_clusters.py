@@ -1,7 +1,5 @@
 """Tests that each result of changing many IDs is true through a leader change and a rolling upgrade."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests for the commands that find tasks without their namespace, and for misspelled namespaces."""
 
-from __future__ import annotations
-
 import io
 import json
 from contextlib import redirect_stdout

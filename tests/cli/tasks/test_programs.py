@@ -1,7 +1,5 @@
 """Tests for the programs that `z4t consume` runs for each task."""
 
-from __future__ import annotations
-
 import os
 import threading
 from typing import Any

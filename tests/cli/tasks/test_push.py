@@ -1,7 +1,5 @@
 """Tests for the requests that ``z4 push`` sends, and for how each HTTP response settles a task."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

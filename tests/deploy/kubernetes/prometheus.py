@@ -1,7 +1,5 @@
 """A local Prometheus that discovers a release's peers as the operator would, and evaluates its alerts."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import urllib.error

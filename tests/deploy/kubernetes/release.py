@@ -1,7 +1,5 @@
 """A release of the chart in a dedicated namespace, which is operated with the commands of the guide."""
 
-from __future__ import annotations
-
 import copy
 import json
 import os

@@ -1,7 +1,5 @@
 """The load, which runs in pods. It enqueues tasks, or with the argument ``report`` prints their states."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

@@ -3,8 +3,6 @@
 Each test leaves three healthy peers, so ``-k`` can select any of them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ A line is the path of an RPC, or a key of the task store in hexadecimal. This mo
 and caches that would make the counts depend on the machine's speed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator

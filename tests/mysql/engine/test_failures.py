@@ -1,7 +1,5 @@
 """Tests for how engine failures map to SQL errors, before and after the first batch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that very long lists and deeply nested conversions either work or report which limit they exceed."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for named windows, which are expanded where they are used. MySQL manual: Named Windows."""
 
-from __future__ import annotations
-
 from zoneinfo import ZoneInfo
 
 import pytest

@@ -3,8 +3,6 @@
 As a result, the size of that SQL grows linearly with the nesting depth.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sql.planner_tables import NOW_US

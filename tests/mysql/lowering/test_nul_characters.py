@@ -1,7 +1,5 @@
 """Tests that collations take the whole string into account, even if it contains a NUL character."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 

@@ -4,8 +4,6 @@
 still differs in z4. ``only_here`` gives the reason why a query is not run on MySQL.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@
 or the error code and message. ``session_shapes.jsonl`` has the statements of one session, in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for row comparisons: left-to-right order, NULLs, scan bounds and keyset pagination."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for rendering and comparing the syntax trees of generated DuckDB queries."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from decimal import Decimal
 

@@ -1,7 +1,5 @@
 """Tests that SQL compares names as the store does, and other strings as MySQL does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

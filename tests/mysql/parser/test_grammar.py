@@ -1,7 +1,5 @@
 """Tests for the grammar: accepted syntax, error positions and the resulting syntax tree."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a literal with a character set introducer equals the plain literal in every context."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mysql.front_driver import FrontDriver

@@ -1,7 +1,5 @@
 """Tests for statement size limits and for robustness against malformed input."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tests for the tokenizer: comments, quotes, SQL modes and pathological input."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

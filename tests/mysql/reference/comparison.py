@@ -1,7 +1,5 @@
 """Helpers for running the same query over the same rows in z4's engine and in MySQL."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, tzinfo

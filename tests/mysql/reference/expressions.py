@@ -13,8 +13,6 @@ The following are not generated, because z4's results are known to differ from M
 - IF with a constant condition (the other branch no longer affects the type).
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@
 ``Z4_REFERENCE_SERVER`` to the path of its executable.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests that each function accepts exactly the same numbers of arguments as in MySQL."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mysql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus

@@ -1,7 +1,5 @@
 """Compares generated queries with MySQL. Replay one query with ``Z4_SQL="SELECT ..."``."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

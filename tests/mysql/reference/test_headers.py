@@ -1,7 +1,5 @@
 """Tests that result columns report the same types and nullability as in MySQL."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 These tests need no MySQL server. The differential test compares with a real one.
 """
 
-from __future__ import annotations
-
 from decimal import Decimal
 
 import pytest

@@ -3,8 +3,6 @@
 Column names, errors and row counts must match. The rows must match unless they are specific to the server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Compares z4 with MySQL on unusual inputs, such as strings that Python would convert differently."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mysql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus

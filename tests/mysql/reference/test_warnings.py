@@ -1,7 +1,5 @@
 """Tests that invalid values produce the same warnings as in MySQL."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -4,8 +4,6 @@ In MySQL, an ambiguous local time means its first occurrence. A nonexistent loca
 which the clocks were set forward.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

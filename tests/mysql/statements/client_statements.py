@@ -1,7 +1,5 @@
 """The statements that tools and drivers send automatically, and the kind of each response."""
 
-from __future__ import annotations
-
 STATEMENTS = [
     # The mysql and mariadb command-line clients and their dump tools
     ("select @@version_comment limit 1", "rows"),

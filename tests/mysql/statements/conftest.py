@@ -1,7 +1,5 @@
 """Fixtures for the tests of SQL statements."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the statements that tools and drivers send automatically, and the kind of each response."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mysql.front_driver import FrontDriver

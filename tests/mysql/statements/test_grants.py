@@ -1,7 +1,5 @@
 """Tests for SHOW GRANTS: users can see their own grants, and administrators can see anyone's."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the SQL metrics count each statement once, by outcome, and do not alter its result."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 

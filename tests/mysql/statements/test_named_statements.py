@@ -1,7 +1,5 @@
 """Tests that PREPARE, EXECUTE and DEALLOCATE PREPARE behave as in MySQL."""
 
-from __future__ import annotations
-
 import pytest
 from sqlglot import exp
 

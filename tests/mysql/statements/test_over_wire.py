@@ -1,7 +1,5 @@
 """Tests of the front end through the wire server, checking the values and types that drivers see."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Tests that prepared statement parameters become literals that parse back to the same value."""
 
-from __future__ import annotations
-
 import random
 from datetime import date, datetime, timedelta
 from decimal import Decimal

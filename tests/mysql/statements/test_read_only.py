@@ -1,7 +1,5 @@
 """Tests that the server is read-only and rejects writes however they are disguised."""
 
-from __future__ import annotations
-
 import pytest
 from sqlglot import exp
 

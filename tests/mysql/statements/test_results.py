@@ -1,7 +1,5 @@
 """Tests for results that depend on the session: SQL modes, FOUND_ROWS, character sets and variables."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Iterator

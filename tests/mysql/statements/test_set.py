@@ -1,7 +1,5 @@
 """Tests for SET: accepted and rejected settings, and that a failed SET changes nothing."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

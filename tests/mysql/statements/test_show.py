@@ -1,7 +1,5 @@
 """Tests for the output and filters of SHOW, DESCRIBE and EXPLAIN."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

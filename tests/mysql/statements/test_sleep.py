@@ -1,7 +1,5 @@
 """Tests for SLEEP and DO: real delays, timeouts and cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

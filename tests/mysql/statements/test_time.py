@@ -1,7 +1,5 @@
 """Tests that a statement's timeout starts on arrival, so it includes tokenizing and parsing."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -3,8 +3,6 @@
 `tests/corpus/tools` has one file per tool. `tests.sql.tool_results` describes the format.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 

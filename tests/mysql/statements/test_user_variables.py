@@ -1,7 +1,5 @@
 """Tests for assignments in a select list (``@name := expression``), including running counters."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for warnings as a driver sees them: the count after the rows, SHOW WARNINGS and clearing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Compares the LIKE matcher of JSON_SEARCH with SQLite's."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from itertools import product

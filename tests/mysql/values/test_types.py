@@ -1,7 +1,5 @@
 """Tests for the definitions of tables."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

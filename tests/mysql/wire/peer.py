@@ -3,8 +3,6 @@
 It implements only the interface that the wire server calls, and it stores no data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """A minimal MySQL client that can also send invalid packets."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import struct

@@ -1,7 +1,5 @@
 """Tests for attacks on the SQL port that the other wire tests do not cover."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import time

@@ -1,7 +1,5 @@
 """Packet-level tests for the commands of an authenticated client."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import struct

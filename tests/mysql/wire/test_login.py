@@ -1,7 +1,5 @@
 """Tests for authentication, and for robustness against input from unauthenticated clients."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

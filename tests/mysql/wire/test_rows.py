@@ -1,7 +1,5 @@
 """Tests that row packets encoded by column are byte for byte the same as those encoded by row."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from datetime import date, datetime

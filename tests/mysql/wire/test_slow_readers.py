@@ -1,7 +1,5 @@
 """Tests that the server notices the progress of a client that reads 80 KB per second."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import sys

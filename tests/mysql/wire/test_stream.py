@@ -1,7 +1,5 @@
 """Tests the packet stream on uvloop, which raises an error for a write to a closed connection."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """Bugs that tests inject into the placement planner."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcore.cluster import placement

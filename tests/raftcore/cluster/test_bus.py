@@ -1,7 +1,5 @@
 """Tests that any host can send commands and queries to any shard, even without a local replica."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

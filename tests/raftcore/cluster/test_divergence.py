@@ -1,7 +1,5 @@
 """Tests that lasting differences between a global shard and the first shard are reported."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -4,8 +4,6 @@ The combined reports show the leader of each shard, the replicas that were lost,
 run although they are no longer members.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcore.cluster.partial_shards import HostReplicas, LeaderReport, RemoteHosts, merge_reports

@@ -4,8 +4,6 @@ The planned membership changes must reach any desired state in a finite number o
 quorum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ The cluster's members are those of its first shard. In these tests, hosts join, 
 lose their disks. The voters and leaders must follow the desired state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Mapping, Sequence

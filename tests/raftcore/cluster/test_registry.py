@@ -1,7 +1,5 @@
 """Tests for the host and shard records in the `Registry`, and for what a restored cluster inherits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

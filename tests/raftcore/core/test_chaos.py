@@ -5,8 +5,6 @@ state machine safety. At the end, the faults stop and all replicas must converge
 command in place. See the Raft thesis, §3.6.3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

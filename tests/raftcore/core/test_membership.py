@@ -3,8 +3,6 @@
 Changes are made one at a time, take effect when appended, and do not interrupt service.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Property tests for quorums, membership changes and replication progress."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -3,8 +3,6 @@
 A read is confirmed by a quorum of responses to messages that were sent after the read arrived.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

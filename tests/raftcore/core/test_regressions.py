@@ -1,7 +1,5 @@
 """Minimal regression tests for bugs in the Raft core that the simulator or a review found."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftcore.core.messages import Snapshot

@@ -1,7 +1,5 @@
 """Tests for replicas that have lost acknowledged log entries or whose log conflicts with the leader's."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

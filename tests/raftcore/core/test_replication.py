@@ -1,7 +1,5 @@
 """Tests for log replication and commitment (Raft thesis §3.5, §3.6 and §10.2.1)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Tests for how the Raft core offers, supersedes and installs snapshots (Raft thesis §5)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

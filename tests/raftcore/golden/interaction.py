@@ -25,8 +25,6 @@ Clocks advance only when a command moves them. Most commands take a node ID as t
 - ``status``, ``log``, ``membership``, ``show`` and ``in-flight`` print the current state.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

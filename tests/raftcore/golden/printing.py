@@ -1,7 +1,5 @@
 """Compact text formats for the messages, entries and `Ready` values in golden scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import assert_never
 

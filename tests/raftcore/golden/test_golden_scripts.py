@@ -3,8 +3,6 @@
 Set ``GOLDEN_REWRITE=1`` in the environment to overwrite the scripts with the current output.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Proposes commands to a host inside the test process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

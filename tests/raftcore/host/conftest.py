@@ -1,7 +1,5 @@
 """Shared fixtures for the tests that run hosts as separate processes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

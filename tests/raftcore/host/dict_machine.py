@@ -4,8 +4,6 @@ Each sync writes the whole dict to one file. Commands are JSON lists: ["set", ke
 number] and ["get", key]. Results are also JSON.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ settings. If HOST_DIE_AT names a function, the process exits abruptly, as with k
 function would run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

@@ -7,8 +7,6 @@ seed.
 Usage: python -m tests.raftcore.host.joining_world SEED
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import sys

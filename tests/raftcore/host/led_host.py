@@ -1,7 +1,5 @@
 """Helpers to configure hosts inside the test process and to wait for their state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Helpers for in-process clusters whose first shard can create a second shard."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress

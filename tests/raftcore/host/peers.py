@@ -1,7 +1,5 @@
 """Helpers to start, call and kill hosts that run as separate processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ size]. The last one writes ``count`` values of ``size`` random bytes, seeded by 
 JSON.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Sequence

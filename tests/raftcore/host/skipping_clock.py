@@ -1,7 +1,5 @@
 """A monotonic clock for the hosts in the test's process, on which a test can skip time."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the application API of `Host`: awaitable results, state access and extra services."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

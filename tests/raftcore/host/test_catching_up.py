@@ -4,8 +4,6 @@ The timeout is extended while the member makes progress, unless the member consi
 more slowly than they are written.
 """
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests for how hosts agree on cluster time and exchange clock readings."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for `LogSizes`, which estimates the total size of the log entries that follow a given index."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

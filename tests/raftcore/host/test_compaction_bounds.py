@@ -4,8 +4,6 @@ A host must retain a log entry until the state machine has persisted its effects
 entries that a reachable peer needs.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Tests for how a host finds members that have moved, and stops replicas that have been removed."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

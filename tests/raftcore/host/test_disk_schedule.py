@@ -1,7 +1,5 @@
 """Tests when a host reclaims its log and rewrites its files, with the default limits and a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

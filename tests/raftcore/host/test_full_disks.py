@@ -1,7 +1,5 @@
 """Tests that a host survives a full disk and acknowledges only the writes that it stored."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that an invitation to join a cluster cannot make a host discard a replica that is still in use."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests the policy for errors in background jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

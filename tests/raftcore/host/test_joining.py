@@ -1,7 +1,5 @@
 """Tests that hosts form a cluster automatically when they are given the same list of addresses to join."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -3,8 +3,6 @@
 The hosts must never form two clusters, and must form one whenever that is possible.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ The host decides from the responses of the hosts on its join list, the addresses
 contact.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -3,8 +3,6 @@
 The tests use a real log store and control when each of its syncs completes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the ordering, durability and disk failure handling of a single in-process host."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that a member that loses its disk never becomes a separate cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

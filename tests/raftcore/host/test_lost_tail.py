@@ -5,8 +5,6 @@ synced. The leader then sends the entries again. If the watermarks are lost too,
 ahead of its log refuses to run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Tests for creating a snapshot concurrently with writes, compaction, invitations and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

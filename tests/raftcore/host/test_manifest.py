@@ -1,7 +1,5 @@
 """Tests for snapshot manifests and the wire format of snapshot chunks."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

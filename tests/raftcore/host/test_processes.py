@@ -1,7 +1,5 @@
 """Tests for elections, replication, kill -9 and membership changes with real host processes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -3,8 +3,6 @@
 The tests use real files and real connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Tests for how a follower counts and measures gaps between messages from its leader."""
 
-from __future__ import annotations
-
 from raftcore.core.messages import Heartbeat
 from raftcore.core.types import Index, Instant, NodeId, ShardId, Term
 from raftcore.host.metrics import HostUtilization

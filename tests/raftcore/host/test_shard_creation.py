@@ -3,8 +3,6 @@
 Every host must create the same shard exactly once, even if it missed the entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections import Counter

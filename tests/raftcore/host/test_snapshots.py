@@ -1,7 +1,5 @@
 """Tests for log compaction and snapshot transfer between real host processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests that a host reports an event loop stall and continues to work."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a host deletes no data until it has verified that its log and its state match."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the messages that a replica handles or defers while it receives and installs a snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

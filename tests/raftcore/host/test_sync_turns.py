@@ -1,7 +1,5 @@
 """Tests that the hosts of a cluster take turns to sync their states. The clocks are simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests the outcome of a leadership transfer, and the application's part in it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path

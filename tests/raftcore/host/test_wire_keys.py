@@ -1,7 +1,5 @@
 """Tests that JSON keys that are stored or sent between peers are still those of the previous release."""
 
-from __future__ import annotations
-
 import json
 
 from raftcore.core.types import Index, NodeId, ShardId

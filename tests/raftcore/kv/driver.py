@@ -1,7 +1,5 @@
 """Builds commands, and applies them to a `KvMachine` without a host."""
 
-from __future__ import annotations
-
 import re
 
 from raftcore.core.codec import encode_group

@@ -1,7 +1,5 @@
 """Serves a key-value store on one host inside the test process."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

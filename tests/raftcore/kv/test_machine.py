@@ -1,7 +1,5 @@
 """Tests that `KvMachine` gives the same results regardless of its storage, batching and crashes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for request validation and for the encoding of errors that are sent to clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcore.core.errors import DiskFull, OutcomeUnknown

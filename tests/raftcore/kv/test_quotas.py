@@ -1,7 +1,5 @@
 """Quotas and the size limit reject exactly the writes that increase a usage beyond its limit."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """End-to-end tests for raftcore.kv: the command line, retries, watches and joining by snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a replica hands out committed entries in order, exactly once and in bounded batches."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcore.core.config import CoreConfig

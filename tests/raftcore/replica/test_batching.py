@@ -3,8 +3,6 @@
 A single command is appended immediately. Under load, commands are grouped, within the configured limits.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcore.core.config import CoreConfig

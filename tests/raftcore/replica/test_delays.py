@@ -1,7 +1,5 @@
 """Tests that a replica batches commit notifications and applying, and that no reader waits for a batch."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcore.core.config import CoreConfig

@@ -1,7 +1,5 @@
 """Tests that every call completes exactly once: with a result, a rejection or an unknown outcome."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcore.core.errors import ChangePending, MembershipError, NotLeader, StaleMembership

@@ -1,7 +1,5 @@
 """Tests for linearizable reads on a replica: confirmation, waiting for apply, timeouts and limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcore.core.errors import Busy

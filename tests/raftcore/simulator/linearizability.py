@@ -13,8 +13,6 @@ When recording a history:
 - Omit a read that got no response, or record it as unknown. It does not constrain the order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum

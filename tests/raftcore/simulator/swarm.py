@@ -3,8 +3,6 @@
 Enabling every fault in every run would hide the bugs that appear only when one fault persists on its own.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from random import Random
 

@@ -1,7 +1,5 @@
 """The trace of a simulation run, and the exceptions that report failed checks."""
 
-from __future__ import annotations
-
 from collections import deque
 from zlib import crc32
 

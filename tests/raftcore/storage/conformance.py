@@ -4,8 +4,6 @@ Each check receives a ``reopen`` function. Called with None, it opens an empty s
 closes that store and reopens it with all synced data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from raftcore.core.errors import StorageError, require

@@ -1,7 +1,5 @@
 """Tests that a crash during a directory replacement leaves either the old or the new contents."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

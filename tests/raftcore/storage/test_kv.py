@@ -3,8 +3,6 @@
 A read error must never look like the end of the data.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import os

@@ -1,7 +1,5 @@
 """Tests that the block caches of a process share one limit, and shrink when their data is deleted."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

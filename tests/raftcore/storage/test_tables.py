@@ -1,7 +1,5 @@
 """Tests that the in-memory and RocksDB tables behave alike across commits, reopens and stalls."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for checkpoint verification: a store that passes it returns exactly the data that was written."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing

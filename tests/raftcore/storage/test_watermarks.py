@@ -4,8 +4,6 @@ With real log stores, the watermarks must reveal the loss of synced writes. An i
 synced must not be reported as a loss.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Endpoints of the gRPC transport on loopback, and messages to send between them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import asynccontextmanager
 

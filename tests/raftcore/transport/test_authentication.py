@@ -1,7 +1,5 @@
 """Tests that hosts authenticate every call, even if an attacker has a certificate of the same CA."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

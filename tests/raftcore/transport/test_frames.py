@@ -1,7 +1,5 @@
 """Tests that frames survive a round trip, and that a corrupt or unknown frame is rejected entirely."""
 
-from __future__ import annotations
-
 import struct
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Tests for the gRPC transport on loopback: delivery, handshakes, limits and reconnection."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 from typing import Any

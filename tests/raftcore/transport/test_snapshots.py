@@ -1,7 +1,5 @@
 """Tests for pulling snapshot files over loopback: offsets, corruption, access checks and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -4,8 +4,6 @@ The tests cover the size limits on their requests, and their claims that the hos
 cluster.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import sys

@@ -1,7 +1,5 @@
 """Tests for the preparation of a restored task store."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

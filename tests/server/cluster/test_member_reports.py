@@ -1,7 +1,5 @@
 """Tests for how leaders and followers detect and handle low disk space."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests that a peer registers its addresses despite failures, and again if they are lost."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that the cluster version is raised once every member reports that it supports the next one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

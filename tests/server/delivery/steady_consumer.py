@@ -1,7 +1,5 @@
 """A simulated consumer that works at a constant rate."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.server.delivery.world import DeliveryWorld, Listener

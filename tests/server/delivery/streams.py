@@ -1,7 +1,5 @@
 """gRPC stream helpers that let tests send and receive individual messages, with bounded waits."""
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

@@ -3,8 +3,6 @@
 Each report must include a cursor before the inserted key, so that a scan from that cursor finds the task.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -11,8 +11,6 @@ To replay one history, run ``Z4_CLOCK_SEED=SEED pytest tests/server/delivery/tes
 long"``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests for delivery in a cluster of three real peers, through followers and across leader changes."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests for the failures that a task stores, under a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

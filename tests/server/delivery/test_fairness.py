@@ -1,7 +1,5 @@
 """Tests that a consumer of several namespaces is served from them in round-robin order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Held tasks neither delay the retention of other tasks nor leave a namespace partly deleted."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

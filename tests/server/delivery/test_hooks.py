@@ -1,7 +1,5 @@
 """Tests for the tasks of ``on_dead`` hooks, as the leader creates and delivers them under a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

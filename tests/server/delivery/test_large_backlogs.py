@@ -3,8 +3,6 @@
 The tests cover counting the due tasks and deleting dead tasks after their retention period.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

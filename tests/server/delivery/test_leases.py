@@ -1,7 +1,5 @@
 """Tests for leases, settlements and the distribution of tasks through the Queue service of a real peer."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for delivery under load on real peers: bursts, slow consumers and the resulting metrics."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that hundreds of concurrent consumers cause no starvation or unbounded memory use."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Tests that a due task is leased in the log entry that creates it, unless something must come first."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

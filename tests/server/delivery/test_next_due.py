@@ -3,8 +3,6 @@
 It must never miss a task, and must not scan over the same deleted index entries more than once.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

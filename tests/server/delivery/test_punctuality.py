@@ -1,7 +1,5 @@
 """Tests that tasks are never early, and are late only by the time needed to commit leases."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

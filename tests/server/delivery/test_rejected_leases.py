@@ -1,7 +1,5 @@
 """Tests that a task is still delivered if the log does not take its lease command, under a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Delivery scenarios on one peer: extreme timestamps, old backlogs and acks just before a restart."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime

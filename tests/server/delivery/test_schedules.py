@@ -1,7 +1,5 @@
 """Tests for schedules across leader changes, clock steps and outages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The numbers in the test names refer to the scenarios of the original implementation's feature tests.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

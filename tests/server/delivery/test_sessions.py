@@ -3,8 +3,6 @@
 A consumer keeps the tasks that it received, and tasks that were lost in flight are redelivered immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from pathlib import Path

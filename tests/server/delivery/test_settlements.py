@@ -1,7 +1,5 @@
 """Tests that acks and other lease outcomes are not lost when the log temporarily rejects commands."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that real workers keep their slots, and backlogs their shares, whatever has happened before."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests for the steps that a task stores, under a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

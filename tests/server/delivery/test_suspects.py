@@ -1,7 +1,5 @@
 """Tests for the tasks that are suspected of crashing workers, under a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

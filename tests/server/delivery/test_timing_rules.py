@@ -4,8 +4,6 @@
 durations.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

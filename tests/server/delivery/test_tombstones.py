@@ -3,8 +3,6 @@
 Each test leaves `DELETED` tombstones, and reads RocksDB's count of skipped keys during a light load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

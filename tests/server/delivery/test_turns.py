@@ -1,7 +1,5 @@
 """Tests that a task that never started keeps its turn under a rate limit, and that no other task does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from itertools import combinations

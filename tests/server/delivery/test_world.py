@@ -1,7 +1,5 @@
 """Tests that under random faults, no slot is lost, and no task is early, lost, done twice or held twice."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

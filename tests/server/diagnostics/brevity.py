@@ -1,7 +1,5 @@
 """Checks the form of an explanation. Every test that stages an incident passes its explanation here."""
 
-from __future__ import annotations
-
 import re
 
 MAX_LINES, MAX_WORDS = 7, 120

@@ -1,7 +1,5 @@
 """A history for the rules of explanations that searches a list, and returns as many rows as it may."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Tests that the alerts about schedules name only the namespaces that their user may read."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

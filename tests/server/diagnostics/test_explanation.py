@@ -1,7 +1,5 @@
 """Tests the sentences of explanations and their length."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from itertools import product

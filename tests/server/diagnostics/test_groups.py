@@ -1,7 +1,5 @@
 """Tests each condition of the alert for stuck groups, on the state machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

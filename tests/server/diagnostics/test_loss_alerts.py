@@ -1,7 +1,5 @@
 """Tests each condition of the alerts for expired tasks, dead hooks and paused keys, without a peer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.tasks.task_log import TaskLog, opened

@@ -1,7 +1,5 @@
 """Tests how an explanation names another task."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

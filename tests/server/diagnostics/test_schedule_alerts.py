@@ -1,7 +1,5 @@
 """Tests which skipped runs of schedules cause an alert."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

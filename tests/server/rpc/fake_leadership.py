@@ -1,7 +1,5 @@
 """Builds a `Forwarding` whose leader the test chooses."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

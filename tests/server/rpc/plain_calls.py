@@ -1,7 +1,5 @@
 """Helpers that make unary gRPC calls in the same way as a generated client."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import grpc

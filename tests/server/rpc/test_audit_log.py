@@ -1,7 +1,5 @@
 """Tests how often the audit log reports the writes of keys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests for authentication and authorization on the service port: tokens, passwords, roles and scopes."""
 
-from __future__ import annotations
-
 import time
 from base64 import b64encode
 from contextlib import nullcontext

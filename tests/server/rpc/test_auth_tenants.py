@@ -1,7 +1,5 @@
 """Tenant isolation on real peers: what responses reveal, login throttling, and the audit log."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Tests that the leader charges a forwarded call to its client, which only peers may name."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for how errors are reported over gRPC and as JSON."""
 
-from __future__ import annotations
-
 import json
 
 import grpc

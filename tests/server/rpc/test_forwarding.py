@@ -1,7 +1,5 @@
 """Tests that leaders and followers handle large tasks, errors and metrics in the same way."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that a write that the leader may have applied is never reported as "not executed"."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

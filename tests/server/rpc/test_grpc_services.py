@@ -1,7 +1,5 @@
 """Tests the standard gRPC services, and that stalled connections are closed and delay no other client."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Iterator

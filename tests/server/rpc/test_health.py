@@ -1,7 +1,5 @@
 """Tests for the grpc.health.v1 service."""
 
-from __future__ import annotations
-
 import asyncio
 
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse

@@ -1,7 +1,5 @@
 """No request, however invalid, makes a peer log a traceback. Every method gets garbage over gRPC and HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Every string, bytes, list and map field of a request has a limit, and a real peer enforces it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from http.client import HTTPConnection

@@ -1,7 +1,5 @@
 """Tests for decoding requests."""
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf.message import Message
 from google.protobuf.wrappers_pb2 import BytesValue

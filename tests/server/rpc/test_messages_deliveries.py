@@ -1,7 +1,5 @@
 """Tests that deliveries, which are read from records, are the same protobuf messages as their tasks."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests for the limits on pending requests in task creation streams, and for how often waiting calls poll."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Pages return every visible item once, are bounded, and do not block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

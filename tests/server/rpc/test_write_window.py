@@ -1,7 +1,5 @@
 """Tests that a client's backlog of writes waits outside the Raft log."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """Builds a `ServiceContext` for tests that run one service without a peer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """A secured peer with two tenants and an administrator."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

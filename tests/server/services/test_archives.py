@@ -1,7 +1,5 @@
 """Tests for the RPC that reads finished tasks."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for streaming a backup to a client."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

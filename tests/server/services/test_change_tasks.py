@@ -1,7 +1,5 @@
 """Tests for listing and changing tasks and namespace settings through the gRPC API of a real peer."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

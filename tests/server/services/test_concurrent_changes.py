@@ -1,7 +1,5 @@
 """Runs bulk changes against the real state machine, while other writes precede each of their commands."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """Tests for creating tasks through a real peer: compatibility with the original API, and errors."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 

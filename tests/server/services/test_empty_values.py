@@ -1,7 +1,5 @@
 """An empty protobuf value never selects a harmful behavior, over gRPC or HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the work that explanations need, and of when they wait for the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path

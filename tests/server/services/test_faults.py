@@ -1,7 +1,5 @@
 """Tests fault injection into a member whose service address is not known yet."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

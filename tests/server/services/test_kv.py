@@ -1,7 +1,5 @@
 """Tests for the key-value store through gRPC, JSON, REST, events, the Python client and `z4t kv`."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Tests that a peer that cannot reach a key-value store's leader forwards through another peer."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any, cast

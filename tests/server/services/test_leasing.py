@@ -1,7 +1,5 @@
 """Tests of the wait of a Lease call, under the virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

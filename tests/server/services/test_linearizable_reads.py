@@ -1,7 +1,5 @@
 """Every call that reads a peer's local state sees all confirmed writes if it is linearizable."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Selects tasks by metadata through the clients and z4t."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

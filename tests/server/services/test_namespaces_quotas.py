@@ -3,8 +3,6 @@
 The cluster has an administrator and two users with separate namespaces.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import timedelta

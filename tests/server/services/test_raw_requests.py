@@ -3,8 +3,6 @@
 `z4t` and the clients fill in omitted fields and reject some combinations, which would hide a handler's bug.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from itertools import combinations

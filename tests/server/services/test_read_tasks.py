@@ -1,7 +1,5 @@
 """Tests that a peer that may be lagging never reports recently acknowledged data as not found."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, cast

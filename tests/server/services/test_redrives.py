@@ -1,7 +1,5 @@
 """The leader rejects a redrive that could fill a disk, and delivers no redriven task early."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests the order in which the items of concurrent requests are submitted."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A row limit applies after the caller's grants and namespace filter, and every truncation is reported."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack

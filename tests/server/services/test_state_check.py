@@ -1,7 +1,5 @@
 """Tests that the CheckState RPC stops its work when its caller gives up."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Compares the explanations that search the history with those that receive all of its rows."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from pathlib import Path

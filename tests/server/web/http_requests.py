@@ -1,7 +1,5 @@
 """Sends HTTP requests to a peer."""
 
-from __future__ import annotations
-
 import http.client
 import json
 

@@ -1,7 +1,5 @@
 """Tests for how HTTP endpoints report Raft errors, without a listening socket."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import MutableMapping
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for the HTTP endpoints of a peer's service port and metrics port."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests that a client's binary call has the same response with and without the path that bypasses ASGI."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the Host, Origin and CORS checks on requests from browsers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Stages incidents on real peers, and checks that one SQL statement explains each of them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that slow or disconnected clients of the JSON gateway do not affect other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Tests for JSON requests and responses: the protobuf mapping, and errors that name the field."""
 
-from __future__ import annotations
-
 import json
 import random
 import warnings

@@ -1,7 +1,5 @@
 """Tests for the overview endpoint and the data that it caches between responses."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Tests that users with overlapping grants get their own alerts, although they share the caches."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import permutations
 from pathlib import Path

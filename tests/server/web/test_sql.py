@@ -1,7 +1,5 @@
 """Tests for ``POST /v1/sql``, which returns JSON under the permissions and limits of the MySQL port."""
 
-from __future__ import annotations
-
 import json
 import re
 import select

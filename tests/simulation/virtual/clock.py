@@ -1,7 +1,5 @@
 """The virtual clock, which orders all events of a run."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A crash loses RocksDB's memtables. A power cut also loses the unsynced end of the Raft log, but no other data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

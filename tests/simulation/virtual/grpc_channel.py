@@ -3,8 +3,6 @@
 grpcio has its own threads and sockets. It also pauses between attempts to connect, which is not simulated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Generator, Sequence

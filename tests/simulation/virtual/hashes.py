@@ -1,7 +1,5 @@
 """Hashes that do not depend on memory addresses, so that sets have the same order in every replay."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.simulation.virtual.clock import next_number

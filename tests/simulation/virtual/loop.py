@@ -4,8 +4,6 @@ Callbacks run in asyncio's order, and the seed decides only how long they take. 
 possible in production. Threads are greenlets, which pause only in `VirtualLoop.block`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import deque

@@ -1,7 +1,5 @@
 """A simulated operating system process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

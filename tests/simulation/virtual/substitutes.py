@@ -1,7 +1,5 @@
 """Everything that the simulation replaces in z4 and its libraries, apart from the clocks."""
 
-from __future__ import annotations
-
 import os
 import pkgutil
 import random

@@ -1,7 +1,5 @@
 """Tests of what a database tool learns from the catalog, from errors and from HELP, with a real driver."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests for queries on task events, namespace counts and the tables that the peer provides."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the table catalog and the system tables that describe it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

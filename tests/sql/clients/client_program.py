@@ -1,7 +1,5 @@
 """Helpers for running a command-line MySQL client once and capturing its output."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A pseudo-terminal for testing interactive clients."""
 
-from __future__ import annotations
-
 import os
 import pty
 import select

@@ -1,7 +1,5 @@
 """The locations of MySQL drivers and of the programs that use them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 PROGRAMS = Path(__file__).with_name("programs")

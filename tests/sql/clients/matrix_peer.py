@@ -1,7 +1,5 @@
 """A peer for the client compatibility matrix, with TLS, a password user and sample tasks."""
 
-from __future__ import annotations
-
 import ssl
 import sys
 from collections.abc import Iterator

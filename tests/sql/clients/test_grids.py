@@ -3,8 +3,6 @@
 The peer and the tools have their default settings. What a tool displays is compared with a direct query.
 """
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import io

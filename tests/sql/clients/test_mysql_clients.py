@@ -5,8 +5,6 @@ If the clients are not on the PATH, set ``Z4_MYSQL_CLIENTS`` to a command prefix
 appended to the prefix.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

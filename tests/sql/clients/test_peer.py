@@ -1,7 +1,5 @@
 """Tests of stock MySQL clients against a real peer: browsing, queries, prepared statements, errors."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

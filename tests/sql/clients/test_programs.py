@@ -4,8 +4,6 @@ Each output line consists of a name, a tab and a value. The statements are in ``
 ``install`` script installs the drivers. A missing driver is skipped, and the skip reason names it.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of common database tools: the command-line client, mysqldump, SQLAlchemy, pandas, PostgreSQL."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests of the wire server with PyMySQL, mysql-connector (pure and C) and the mariadb client."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl

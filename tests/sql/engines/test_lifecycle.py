@@ -1,7 +1,5 @@
 """Tests the choice between forking and spawning engine processes."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Tests the pool with real engine processes, and with DuckDB's own SQL, which no client could send."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

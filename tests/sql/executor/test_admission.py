@@ -1,7 +1,5 @@
 """Tests for query admission: the concurrency limit, slot leaks and fairness between users."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Tests for the computed columns that name and describe a task, and for the percentile aggregates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

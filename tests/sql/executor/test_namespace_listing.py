@@ -1,7 +1,5 @@
 """Tests the plans that list all readable namespaces, which users with overlapping grants must not share."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import closing
 from itertools import product

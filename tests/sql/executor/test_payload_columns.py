@@ -1,7 +1,5 @@
 """Tests that the columns of a payload share one parse, and that this changes none of their values."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator

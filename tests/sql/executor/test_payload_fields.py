@@ -1,7 +1,5 @@
 """Tests that DuckDB reads the fields of awkward payloads exactly as Python and MySQL do."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator, Sequence

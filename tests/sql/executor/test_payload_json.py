@@ -1,7 +1,5 @@
 """Tests for the computed column `payload_json`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

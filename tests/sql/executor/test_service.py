@@ -1,7 +1,5 @@
 """Tests for the query service: results, rejections, limits, timeouts and snapshot consistency."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta, timezone, tzinfo

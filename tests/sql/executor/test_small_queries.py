@@ -1,7 +1,5 @@
 """Tests for queries that start on the event loop and move to a thread only if they return many rows."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a killed or timed-out statement returns immediately, in every stage of execution."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

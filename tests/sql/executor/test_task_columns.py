@@ -1,7 +1,5 @@
 """Tests for queries that reference `tasks` once, in a join or a subquery, and need more than a scan."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

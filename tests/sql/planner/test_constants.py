@@ -5,8 +5,6 @@ several session time zones. An invalid timestamp is error 1525. The tasks are sc
 repeats in Berlin when daylight saving time ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import cache

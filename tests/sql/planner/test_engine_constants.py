@@ -3,8 +3,6 @@
 If the values differed, the range that the planner chooses to scan could miss matching rows.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, tzinfo
 from zoneinfo import ZoneInfo
 

@@ -1,7 +1,5 @@
 """Tests that EXPLAIN describes the time ranges and IDs that a query reads."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sql.planner_tables import NOW_US, planned

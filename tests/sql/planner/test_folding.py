@@ -3,8 +3,6 @@
 The scan is not narrowed if the planner cannot be sure of the function's value.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, tzinfo
 from zoneinfo import ZoneInfo
 

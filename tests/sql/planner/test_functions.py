@@ -4,8 +4,6 @@ The engine serves as the oracle and evaluates about a thousand timestamps per qu
 around day, month, year and daylight saving boundaries, and from the entire range of valid task times.
 """
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import cache

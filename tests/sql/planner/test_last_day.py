@@ -1,7 +1,5 @@
 """Tests that bounds on the last day of the calendar behave like any others and lose no rows."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, tzinfo
 from zoneinfo import ZoneInfo
 

@@ -1,7 +1,5 @@
 """Tests of the warnings about conditions that cannot match as intended."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests that a query with a mistyped name gets "unknown column" (1054), not "unbounded query" (1104)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Such a query may select namespaces with a pattern or a subquery, or preview a ta
 may also read a view, which must warn if it omits tasks.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

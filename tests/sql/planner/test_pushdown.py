@@ -3,8 +3,6 @@
 This includes prefiltering by metadata, returning rows in key order, and computing aggregates from keys alone.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sql.planner_tables import Tables, only, planned

@@ -1,7 +1,5 @@
 """Tests that the planner converts predicates to exact key ranges."""
 
-from __future__ import annotations
-
 from datetime import timedelta, timezone
 from zoneinfo import ZoneInfo
 

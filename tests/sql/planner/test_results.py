@@ -4,8 +4,6 @@ Each query runs twice on the same store. The first run uses the plan. The second
 lookups, ordering or shortcuts, so the engine receives and filters all rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 

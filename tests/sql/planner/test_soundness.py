@@ -4,8 +4,6 @@ The oracle is a small three-valued evaluator over in-memory rows that shares no 
 select the same rows from a full scan as from a scan of the ranges.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The reference runs the rejected query itself, with a planner that checks no bounds and scans every task.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that the error for an unbounded query names the missing bound and suggests a corrected query."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sql.planner_tables import planned

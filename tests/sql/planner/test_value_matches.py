@@ -1,7 +1,5 @@
 """Tests the rule by which the table ``search`` compares strings."""
 
-from __future__ import annotations
-
 import sys
 import unicodedata
 

@@ -1,7 +1,5 @@
 """Hypothesis strategies for the monotonic functions of a timestamp that the planner supports."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Runs queries on the same tasks with the planner and as full scans."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

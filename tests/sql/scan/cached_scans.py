@@ -1,7 +1,5 @@
 """Opens stores with a column cache, and compares cached scans with plain scans."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator

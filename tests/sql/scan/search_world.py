@@ -1,7 +1,5 @@
 """A store on which tests compare the results of the search index with those of a scan."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from pathlib import Path

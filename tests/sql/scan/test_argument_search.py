@@ -1,7 +1,5 @@
 """Tests searches for an argument that read all tasks, because the store has no search index."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from decimal import Decimal

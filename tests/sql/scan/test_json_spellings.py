@@ -1,7 +1,5 @@
 """Tests that every spelling of a condition on JSON gives the same rows with the index as with a scan."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests of the scans whose work must not grow with the number of ranges or of stored tasks."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from dataclasses import replace

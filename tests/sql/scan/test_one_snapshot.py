@@ -1,7 +1,5 @@
 """Tests that a query reads one state of the tasks, however many namespaces it covers."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import count
 

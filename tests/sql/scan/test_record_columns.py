@@ -1,7 +1,5 @@
 """Tests that decoding records one at a time produces the same columns as decoding them in bulk."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests that a query of ``schedules`` reads and computes only what it needs."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator

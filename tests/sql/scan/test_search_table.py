@@ -1,7 +1,5 @@
 """Tests that the table ``search`` finds every task that has a value, or else fails with a remedy."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """Tests that a query on one metadata key also caches the other keys that have few distinct values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

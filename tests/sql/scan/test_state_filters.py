@@ -1,7 +1,5 @@
 """Tests the choice between the state indexes and the column cache for a filter on ``state``."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the failure summaries of tasks that failed before the search index existed."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

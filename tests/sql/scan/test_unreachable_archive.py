@@ -1,7 +1,5 @@
 """Tests that an unreachable archive affects only the queries that read it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

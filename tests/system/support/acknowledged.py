@@ -1,7 +1,5 @@
 """Records acknowledged writes, and checks that every replica has each of them exactly once."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -1,7 +1,5 @@
 """Archives tasks on a real peer, and checks that SQL finds them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

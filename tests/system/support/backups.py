@@ -1,7 +1,5 @@
 """Restores a backup into the data directory of a peer."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

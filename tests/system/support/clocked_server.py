@@ -4,8 +4,6 @@ Only the sources of cluster time are patched: `time.time_ns` and `time.clock_get
 because gRPC subtracts it from deadlines that it computes in C, where the clock would have to jump too.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import sys

@@ -1,7 +1,5 @@
 """File systems and helpers that simulate full disks, power loss and file corruption."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

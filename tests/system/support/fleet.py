@@ -1,7 +1,5 @@
 """Runs one worker of each kind as a process with default settings, and gives each of them a task."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

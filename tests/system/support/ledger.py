@@ -5,8 +5,6 @@ leader. A request that received no response has the outcome UNKNOWN, and its end
 up.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

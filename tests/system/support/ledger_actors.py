@@ -1,7 +1,5 @@
 """Producers and consumers that perform random operations and record them with their results."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

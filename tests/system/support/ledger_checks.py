@@ -56,8 +56,6 @@ I14 and the order across commands in I7 are not checked for a task if a fault wa
 task was waiting for delivery. A fault counts as active until `Limits.aftermath_us` after it ends.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 network that supports partitions. See `tests.system.support.network`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

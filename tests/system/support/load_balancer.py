@@ -1,7 +1,5 @@
 """A TCP load balancer without health checks, behind which the peers' own addresses are unreachable."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

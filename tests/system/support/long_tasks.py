@@ -1,7 +1,5 @@
 """Runs tasks that outlive the retained log, and observes the log's compaction."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

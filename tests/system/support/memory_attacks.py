@@ -1,7 +1,5 @@
 """Clients that try to make a peer hold as much memory as possible, on each of its ports."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import ssl

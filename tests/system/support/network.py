@@ -4,8 +4,6 @@ This module must run in a new network namespace (``unshare --net``), which holds
 it creates disappears with the process, so no cleanup is needed and the machine's network is unaffected.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

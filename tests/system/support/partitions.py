@@ -4,8 +4,6 @@ Run ``python -m tests.system.support.partitions NAME DIRECTORY`` in a new networ
 `tests.system.support.network`.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

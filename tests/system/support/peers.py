@@ -1,7 +1,5 @@
 """Peers and clusters for fault injection, with configurable wrappers, variables and directories."""
 
-from __future__ import annotations
-
 import functools
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Extracts earlier releases of z4 from the Git history and runs peers with them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

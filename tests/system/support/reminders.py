@@ -1,7 +1,5 @@
 """A load that moves and cancels waiting tasks, and compares each peer's searches with its own record."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Repeats task creation requests through every API of every peer, and checks that each creates one task."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Chooses the seed of a randomized history."""
 
-from __future__ import annotations
-
 import os
 
 from tests.samples import first_seed

@@ -4,8 +4,6 @@ Run ``python -m tests.system.support.slow_network DIRECTORY`` in a new network n
 whose handshake takes the most round trips. Clients connect through loopback, without a delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

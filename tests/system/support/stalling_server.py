@@ -4,8 +4,6 @@ While the file ``tasks`` or ``keys`` exists in ``STALLS_DIRECTORY``, the state m
 all entries, as they do during a write stall of RocksDB. A real write stall would take gigabytes of writes.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The application of the standby drill. Its worker runs ``tests.system.support.standby_app:app``."""
 
-from __future__ import annotations
-
 import time
 
 from z4sql.app import App

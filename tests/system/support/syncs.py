@@ -3,8 +3,6 @@
 Syncs are counted across all threads, files and kinds of sync call. This does not require root privileges.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import shutil

@@ -1,7 +1,5 @@
 """Runs the producers and workers of `orders_app` with two releases, and checks the outcome of every task."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

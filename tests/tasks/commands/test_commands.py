@@ -1,7 +1,5 @@
 """Tests for building commands: each item is validated separately, and timestamps never decrease."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

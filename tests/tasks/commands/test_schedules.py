@@ -1,7 +1,5 @@
 """Tests for schedule times: cron expressions, daylight saving changes and catch-up after an outage."""
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, datetime, timedelta
 from itertools import islice

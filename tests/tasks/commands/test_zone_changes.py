@@ -1,7 +1,5 @@
 """Tests that a schedule runs each occurrence once if its leaders have different time zone rules."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from itertools import pairwise

@@ -3,8 +3,6 @@
 The new field's value must be preserved, and the other fields must keep working.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that setting the wall clock shifts the reported times of future events, but not of past events."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

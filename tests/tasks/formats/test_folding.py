@@ -1,7 +1,5 @@
 """Tests the folding of search terms, which is a stored format, on every code point."""
 
-from __future__ import annotations
-
 import sys
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """Tests that task IDs map one-to-one to task keys, sort in the same order and are parsed strictly."""
 
-from __future__ import annotations
-
 import re
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The functions that take keys apart return the parts from which the keys were built."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

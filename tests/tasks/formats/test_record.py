@@ -1,7 +1,5 @@
 """Tests that task metadata is encoded as MySQL prints JSON, and that records survive a round trip."""
 
-from __future__ import annotations
-
 import json
 import re
 import struct

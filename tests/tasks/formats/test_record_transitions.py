@@ -3,8 +3,6 @@
 They must produce the same bytes as decoding the record into a `Record`, changing it and encoding it again.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Digests are stored, so this release must compute the same bytes as the previous one."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

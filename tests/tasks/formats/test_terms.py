@@ -1,7 +1,5 @@
 """Tests that a task's digests cover its searchable values, at a bounded cost."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from zlib import crc32

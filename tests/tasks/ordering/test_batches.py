@@ -1,7 +1,5 @@
 """Tests for batches in the state machine, and for callbacks, which are tasks that wait for a batch."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that the different ways of reading the due-time index agree."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

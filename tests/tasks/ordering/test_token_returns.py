@@ -1,7 +1,5 @@
 """Tests the arithmetic with which a lease returns its token to a rate limit."""
 
-from __future__ import annotations
-
 import random
 from itertools import combinations
 

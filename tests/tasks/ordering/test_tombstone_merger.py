@@ -1,7 +1,5 @@
 """Tests that merging tombstones changes no data."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from pathlib import Path

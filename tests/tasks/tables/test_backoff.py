@@ -1,7 +1,5 @@
 """Tests that the retry delay grows, has jitter and stays within its limits."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

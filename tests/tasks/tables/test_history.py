@@ -1,7 +1,5 @@
 """Tests of the history of changes in the state machine: its rows, its bounds and its determinism."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

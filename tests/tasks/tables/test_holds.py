@@ -1,7 +1,5 @@
 """A held task is deleted only after a consumer has confirmed its end."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for namespace settings that are set by pattern, and for deleting namespaces."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

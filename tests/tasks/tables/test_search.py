@@ -1,7 +1,5 @@
 """Tests of the search index in the state machine."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """The command that makes a task dead creates one task for the namespace's ``on_dead`` hook."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

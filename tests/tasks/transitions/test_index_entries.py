@@ -1,7 +1,5 @@
 """Compares the fast paths of `TaskTable` with the index entries that it derives from a task's record."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path

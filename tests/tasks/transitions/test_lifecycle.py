@@ -3,8 +3,6 @@
 These are limits, errors, request IDs, failures and events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

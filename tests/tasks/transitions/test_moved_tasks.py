@@ -10,8 +10,6 @@ The model follows the rules that a user relies on:
 To replay a history, run ``pytest "tests/tasks/transitions/test_moved_tasks.py::NAME[SEED]"``.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 This must hold even though the retry's log command is built again at a later time.
 """
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import replace
 from pathlib import Path

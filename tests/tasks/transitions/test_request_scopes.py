@@ -3,8 +3,6 @@
 These tests cover request IDs that identify a whole command, as opposed to one task in a command.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """``z4t completion``: generates shell completion scripts from the argument parser."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

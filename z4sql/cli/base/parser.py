@@ -1,7 +1,5 @@
 """The flags and argument types that several commands share."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

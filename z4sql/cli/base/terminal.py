@@ -1,7 +1,5 @@
 """Escapes control characters in output, so that stored data cannot send commands to the user's terminal."""
 
-from __future__ import annotations
-
 import io
 import re
 import sys

@@ -1,7 +1,5 @@
 """``z4t leader move`` and ``z4t leader shuffle``: transfer leadership on demand."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from datetime import timedelta

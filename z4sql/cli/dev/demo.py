@@ -1,7 +1,5 @@
 """``z4 demo``: starts three local peers, loads a month of flights as tasks, and runs SQL queries."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

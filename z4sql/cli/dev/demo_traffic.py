@@ -3,8 +3,6 @@
 The workers run different releases, and the newer one cannot parse some phone numbers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Runs a cluster of real peer processes on loopback for the demo, benchmarks and tests."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal

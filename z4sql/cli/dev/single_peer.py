@@ -1,7 +1,5 @@
 """``z4 dev``: runs one peer for development in this process, without any configuration."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

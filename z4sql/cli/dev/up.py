@@ -7,8 +7,6 @@ The command also accepts configuration files that were written for Rocinante, a 
 z4. Those files call each peer a *controller*, and list the peers under ``artifact.cluster.controllers``.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The HTTP client of ``z4 push``, which handles credentials, proxies, TLS and redirects with urllib3."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import logging

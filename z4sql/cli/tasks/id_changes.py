@@ -1,7 +1,5 @@
 """Changes the tasks that a command line names by their IDs, in a safe order and with few calls."""
 
-from __future__ import annotations
-
 import argparse
 import uuid
 from collections import defaultdict

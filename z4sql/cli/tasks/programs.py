@@ -1,7 +1,5 @@
 """Runs one shell command per task for ``z4t consume --exec``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Slows down ``z4 push`` while its endpoint is overloaded or unreachable, or refuses single tasks."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Final

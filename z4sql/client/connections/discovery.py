@@ -5,8 +5,6 @@ connects through an SSH tunnel or a mapped port. The client therefore calls an a
 cluster has responded there. This module performs no I/O; the connections send the probes.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """The asyncio connection to a cluster, which probes addresses concurrently and can open streams."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

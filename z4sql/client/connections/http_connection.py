@@ -3,8 +3,6 @@
 They work under gevent and after any kind of fork, and do not import gRPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

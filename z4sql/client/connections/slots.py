@@ -1,7 +1,5 @@
 """Limits how many coroutines of one event loop use a resource concurrently."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 

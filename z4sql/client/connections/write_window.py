@@ -5,8 +5,6 @@ only once. If the backlog waits in the client instead, both kinds wait equally l
 they wait.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from z4sql.client.connections.discovery import Discovery

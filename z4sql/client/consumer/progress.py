@@ -1,7 +1,5 @@
 """Sends the progress that a handler reports, without blocking the handler."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """Detects stalls, during which this process was paused or its event loop was blocked."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tracks the acks that a blocking consumer has started without waiting for their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from itertools import islice

@@ -1,7 +1,5 @@
 """The client for the key-value store: reads, writes, watches, self-renewing leases and local mirrors."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

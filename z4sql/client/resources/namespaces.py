@@ -1,7 +1,5 @@
 """Reads and changes the settings and limits of namespaces."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Quotas on the tasks, records and keys that a tenant stores."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, fields
 from types import EllipsisType

@@ -1,7 +1,5 @@
 """The `Schedule` data class, and the client methods that manage schedules."""
 
-from __future__ import annotations
-
 import uuid
 import warnings
 from collections.abc import AsyncIterator, Mapping

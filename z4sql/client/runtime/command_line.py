@@ -1,7 +1,5 @@
 """The argument parser of ``z4``, ``z4t`` and ``z4-worker``."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -4,8 +4,6 @@ gRPC hangs if gevent has replaced threads, and in the child of a fork during whi
 Clients then make their unary calls over HTTP, and streams fail immediately.
 """
 
-from __future__ import annotations
-
 import _thread  # noqa: PLC2701 - This is a documented module.
 import gc
 import os

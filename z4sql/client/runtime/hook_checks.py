@@ -1,7 +1,5 @@
 """Rejects handlers and hooks that no call could use, before a worker receives its first task."""
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Lets the client share event loops with an application without delaying it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

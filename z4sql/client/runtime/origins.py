@@ -4,8 +4,6 @@ The *origin* of a task is metadata that the client adds when it creates the task
 handler was running and the trace that was active. The name of a worker identifies its host and release.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -4,8 +4,6 @@ Log handlers are application code. A log handler that blocks or raises must not 
 its leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

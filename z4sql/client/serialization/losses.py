@@ -4,8 +4,6 @@ An alias or a validator can also rename or convert a member deliberately. Strict
 these cases, because it still accepts such a member.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Set

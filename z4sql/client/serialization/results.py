@@ -5,8 +5,6 @@ because a retry would repeat its effects. Its result is then an object whose onl
 never encrypted, so that every reader can recognize it.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

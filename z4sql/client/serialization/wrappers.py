@@ -4,8 +4,6 @@ A *wrapper* is an object such as ``{"z4_class": "Decimal", "z4_value": "9.90"}``
 the closed list in this module. The text is the one that an annotation gives, so that searches find both.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta

@@ -4,8 +4,6 @@ A socket is registered with a loop only while a call waits for it, so all loops 
 connections, and nothing must be closed when a loop ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

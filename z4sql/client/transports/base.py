@@ -1,7 +1,5 @@
 """The interface that gRPC and HTTP implement: one attempt of a call to one address."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """The transport that sends calls over asyncio gRPC channels."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

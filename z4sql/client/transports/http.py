@@ -5,8 +5,6 @@ any kind of fork. A request is written in one piece. A peer's usual response is 
 and `http.client` parses all others, such as errors and the responses of proxies.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import math

@@ -1,7 +1,5 @@
 """Runs asynchronous middleware around a handler that runs in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import Future, wait

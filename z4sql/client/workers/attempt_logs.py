@@ -8,8 +8,6 @@ would be removed when Celery or Django configures logging, would miss loggers th
 disable both `logging.basicConfig` and the fallback output to standard error.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os

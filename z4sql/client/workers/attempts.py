@@ -1,7 +1,5 @@
 """The state of a running attempt, and the view of it that handlers and middleware get."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress

@@ -1,7 +1,5 @@
 """The cancellation of an attempt, and its effect on the attempt's outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

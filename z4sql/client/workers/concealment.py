@@ -4,8 +4,6 @@ Searching a text for a secret cannot be complete, and it reveals whether a guess
 has only the classes and the code locations of the original.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Protects and reports the tasks that a worker's version of the code cannot run."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager

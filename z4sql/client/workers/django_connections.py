@@ -3,8 +3,6 @@
 This module never imports Django first. In a program that does not use Django, its functions do nothing.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import (

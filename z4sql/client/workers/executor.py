@@ -4,8 +4,6 @@ The worker, a child process and `App.capture` all use an `Executor`. They differ
 which is the thread or the event loop on which they call it.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

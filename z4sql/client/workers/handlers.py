@@ -5,8 +5,6 @@ is passed back as a value, because raising `SystemExit` in a task would stop the
 hold `StopIteration`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Detects that hung handlers have disabled a worker, and serves the liveness check."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Runs an application's lifespan, which is a context manager around all tasks of a process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """The outcome of an attempt, and the way in which it settles the task."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Holds the tasks that a handler has leased in advance, until it has a free slot."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The handler's consumer has credit only for the processes that are ready, so that
 The pool starts with one process, and doubles whenever all are busy, until it reaches the concurrency.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

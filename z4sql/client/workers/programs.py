@@ -1,7 +1,5 @@
 """Describes how a handler process imports the application, so that it inherits nothing from the worker."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

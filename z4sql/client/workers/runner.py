@@ -4,8 +4,6 @@ A run is *abandoned* if it continues after its attempt has timed out or lost its
 but its lease is not settled, so that the next task of its group does not start while it may still be running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -10,8 +10,6 @@ If an attempt must not continue, `StepRunner` records the *verdict* that will se
 handler with `Suspended`. The verdict applies even if the handler catches that exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -4,8 +4,6 @@ If OpenTelemetry is installed, each run of a handler is recorded as a span of th
 spans" in OpenTelemetry's semantic conventions.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import AbstractContextManager
 from contextvars import Context

@@ -1,7 +1,5 @@
 """A Celery result backend that stores each result as a key, which expires after ``result_expires``."""
 
-from __future__ import annotations
-
 import logging
 import math
 import queue

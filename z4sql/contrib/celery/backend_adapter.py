@@ -3,8 +3,6 @@
 This is the only module that replaces methods of a backend. Celery has no hook that could drop a write.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial, wraps
 from typing import Any, Final

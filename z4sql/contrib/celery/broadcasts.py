@@ -5,8 +5,6 @@ sender writes each message to z4's key-value store as a short-lived key under th
 receiving connection watches those keys.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -15,8 +15,6 @@ z4 cannot increment a key, so a member updates a counter with a conditional writ
 so that members that finish together rarely conflict.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import random

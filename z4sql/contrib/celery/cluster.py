@@ -1,7 +1,5 @@
 """The connection to a z4 cluster, used by both the Celery transport and the result backend."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Tells the process that runs a Celery task which z4 task and lease its message came from."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 DELIVERY: Final = "z4_delivery"

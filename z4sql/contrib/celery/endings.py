@@ -5,8 +5,6 @@ so a task that ends while no worker runs is reported later, and a lock lets one 
 The cluster does not delete a Celery task until a worker has confirmed a position after its end.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

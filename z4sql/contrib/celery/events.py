@@ -1,7 +1,5 @@
 """Sends Celery's monitoring events in the background, so that a worker does not wait for z4 to store them."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque

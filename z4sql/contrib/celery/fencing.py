@@ -1,7 +1,5 @@
 """Keeps an attempt from changing Celery's state after z4 has ended the attempt."""
 
-from __future__ import annotations
-
 from functools import wraps
 from inspect import iscoroutinefunction
 from typing import Any

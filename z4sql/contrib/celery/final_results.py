@@ -1,7 +1,5 @@
 """Stores the result of a task that z4 has ended, and fails everything in Celery that waits for the task."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ That attempt normally moves the retry into a task, and deletes the key. If its p
 much longer, a worker of the queue creates the task instead. Both use the request ID in the name of the key.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from contextlib import suppress

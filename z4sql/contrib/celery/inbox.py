@@ -1,7 +1,5 @@
 """Passes messages from the background threads to the thread that runs the consumers' callbacks."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import defaultdict, deque

@@ -1,7 +1,5 @@
 """Stores messages and results that exceed z4's size limit as several keys, which are called chunks."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager

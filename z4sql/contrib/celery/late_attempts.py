@@ -5,8 +5,6 @@ process that runs the task therefore checks the task's state in z4, but only if 
 lease may have ended, or the stored result is a failure. The attempt after a redrive passes that check.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

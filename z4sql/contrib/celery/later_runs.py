@@ -1,7 +1,5 @@
 """Finds the later runs of Celery tasks, which an application has sent with the ID of an earlier run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final

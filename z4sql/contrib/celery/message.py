@@ -1,7 +1,5 @@
 """Translates the outcome of a Celery task into the state of the corresponding z4 task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime

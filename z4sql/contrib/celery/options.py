@@ -1,7 +1,5 @@
 """Warns about settings that an application kept from another broker, and that have no effect on z4."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Creates the tasks of many messages together, for ``Producer.batch`` of kombu 5.7 and later."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decides whether a task that was delivered before may run again."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from typing import Final

@@ -1,7 +1,5 @@
 """Holds short tasks beyond Celery's prefetch count, so that each commit leases many of them."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from typing import NamedTuple

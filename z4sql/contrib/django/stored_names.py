@@ -1,7 +1,5 @@
 """Resolves the dotted paths that are stored with a task, which any producer or consumer can choose."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from importlib import import_module

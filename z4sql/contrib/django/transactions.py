@@ -1,7 +1,5 @@
 """Defers the creation of a task until all open database transactions have committed."""
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Callable

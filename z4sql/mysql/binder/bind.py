@@ -7,8 +7,6 @@ binding is stored on its syntax tree node and is shared with copies of the node.
 MySQL manual: JOIN Clause; Lateral Derived Tables; WITH (Common Table Expressions); Identifier Qualifiers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

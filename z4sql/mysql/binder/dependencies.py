@@ -1,7 +1,5 @@
 """Finds functional dependencies in grouped queries. MySQL manual: Detection of Functional Dependence."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from sqlglot import exp

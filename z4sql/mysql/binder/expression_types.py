@@ -7,8 +7,6 @@ operand types.
 MySQL manual: Type Conversion in Expression Evaluation; Precision Math; Collation Coercibility in Expressions.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

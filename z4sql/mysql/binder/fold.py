@@ -3,8 +3,6 @@
 Literals, NOW() and interval arithmetic appear in most queries, so they are evaluated in Python.
 """
 
-from __future__ import annotations
-
 import re
 from calendar import monthrange
 from collections.abc import Callable

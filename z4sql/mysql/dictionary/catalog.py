@@ -1,7 +1,5 @@
 """Looks up MySQL's system tables and the application's tables by name."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

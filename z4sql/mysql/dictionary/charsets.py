@@ -3,8 +3,6 @@
 MySQL manual: Supported Character Sets and Collations.
 """
 
-from __future__ import annotations
-
 from z4sql.mysql.errors import mysql_error
 from z4sql.mysql.errors.codes import ErrorCode
 

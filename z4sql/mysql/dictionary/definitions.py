@@ -4,8 +4,6 @@ A file has one paragraph per table. The first line names the table, and each fur
 MySQL's syntax.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

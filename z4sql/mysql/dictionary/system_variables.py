@@ -1,7 +1,5 @@
 """System variables: names, defaults, types and scopes. MySQL manual: Server System Variable Reference."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """Opens in-memory DuckDB databases that have no access to files, extensions or the network."""
 
-from __future__ import annotations
-
 import duckdb
 
 

@@ -1,7 +1,5 @@
 """The interface through which the executor runs lowered SQL, wherever DuckDB runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Extracts values from JSON documents for scans, with the parser that queries use."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from typing import Final

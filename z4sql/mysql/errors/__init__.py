@@ -6,8 +6,6 @@ only if callers need to distinguish it. All other messages are listed in `ErrorC
 MySQL manual: Server Error Message Reference.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -1,7 +1,5 @@
 """MySQL's errors and warnings. MySQL manual: Server Error Message Reference."""
 
-from __future__ import annotations
-
 from enum import IntEnum, unique
 from typing import Self
 

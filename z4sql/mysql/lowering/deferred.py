@@ -4,8 +4,6 @@ The application fetches a *deferred* value by a string *key*. A query passes the
 sorts and limits. The key is replaced with the value only in an expression or in the statement's result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -21,8 +21,6 @@ Follow these rules when generating SQL:
 - Build each call of an aggregate or window function with `aggregate`, which works like `clause`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set

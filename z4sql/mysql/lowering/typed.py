@@ -1,7 +1,5 @@
 """Defines `Typed`, a DuckDB expression with its MySQL type, and the conversions between types."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

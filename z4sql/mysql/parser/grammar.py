@@ -22,8 +22,6 @@ rule that can recurse therefore calls the next rule directly, even where a helpe
 MySQL manual: SELECT Statement; Expressions; Operator Precedence; Functions and Operators.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container, Set
 from functools import partial

@@ -1,7 +1,5 @@
 """Helpers for inspecting and building syntax tree nodes, and the keys used in their ``meta``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import reduce
 from typing import Final, cast

@@ -1,7 +1,5 @@
 """Parses EXPLAIN statements, and presents a plan in the requested format."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass

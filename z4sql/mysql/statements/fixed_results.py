@@ -1,7 +1,5 @@
 """Builds the results of statements that the server handles without running a query, such as SHOW."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 
 import pyarrow as pa

@@ -1,7 +1,5 @@
 """The SQL front end, which handles session statements itself and passes queries to a `QueryRunner`."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

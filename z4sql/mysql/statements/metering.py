@@ -1,7 +1,5 @@
 """Counts statements, their outcomes and their durations."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

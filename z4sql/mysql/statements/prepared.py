@@ -1,7 +1,5 @@
 """Binds values to the ``?`` placeholders of prepared statements, and parses PREPARE and EXECUTE."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import date, datetime, timedelta

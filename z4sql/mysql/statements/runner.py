@@ -1,7 +1,5 @@
 """The interface through which the front end runs queries, and the threads that compile long statements."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Set
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Per-connection state: variables, named prepared statements and the last statement's diagnostics."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

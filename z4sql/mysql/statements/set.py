@@ -4,8 +4,6 @@ Constants are used as written, and all other expressions are evaluated together 
 computed and validated before the first one is assigned. See "SET Statements" in the MySQL manual.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

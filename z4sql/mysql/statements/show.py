@@ -7,8 +7,6 @@ it returns the result directly.
 See "SHOW Statements", "DESCRIBE Statement" and "CHECK TABLE Statement" in the MySQL manual.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass

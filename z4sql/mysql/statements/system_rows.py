@@ -1,7 +1,5 @@
 """Generates the rows of the system tables from the catalog and the state of the running server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime

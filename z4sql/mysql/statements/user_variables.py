@@ -1,7 +1,5 @@
 """Stores a session's user variables and assigns them from the rows of a result."""
 
-from __future__ import annotations
-
 from collections import UserDict
 from decimal import Decimal
 from typing import Final

@@ -3,8 +3,6 @@
 See "Server System Variables", "Server SQL Modes" and "MySQL Server Time Zone Support" in the MySQL manual.
 """
 
-from __future__ import annotations
-
 from datetime import tzinfo
 from decimal import Decimal
 

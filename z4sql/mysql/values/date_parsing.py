@@ -3,8 +3,6 @@
 MySQL manual: Date and Time Literals; String and Numeric Literals in Date and Time Context.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from typing import Final

@@ -1,7 +1,5 @@
 """Converts runs of digits in SQL strings, which can be longer than Python's `int` accepts."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _MAX_DIGITS: Final = 20

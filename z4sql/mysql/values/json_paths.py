@@ -1,7 +1,5 @@
 """Parses JSON paths. MySQL manual: JSON Path Syntax."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

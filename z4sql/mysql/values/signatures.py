@@ -3,8 +3,6 @@
 The parser needs them to read a call. The implementations are in `z4sql.mysql.lowering.functions`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 Literals that MySQL rejects raise error 1525 here too. MySQL manual: Date and Time Literals.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from dataclasses import dataclass

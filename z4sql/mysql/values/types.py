@@ -16,8 +16,6 @@ TIME                            int64, microseconds, may exceed a day or be nega
 ==============================  =====================================================
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from decimal import Decimal

@@ -4,8 +4,6 @@ The engine runs a query in the thread that reads its batches, so functions find 
 thread-local variable.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Responses are written to the stream's buffer, and the caller flushes it. The cal
 at any await. Packets are always buffered whole, so an ERR packet can safely follow.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Serves one client connection: the login, and then each command in turn in a cancelable task."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

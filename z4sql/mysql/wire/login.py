@@ -5,8 +5,6 @@ caching_sha2_password login uses fast authentication, which needs neither an RSA
 "Caching SHA-2 Pluggable Authentication" in the MySQL manual.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

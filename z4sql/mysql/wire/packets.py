@@ -8,8 +8,6 @@ string without a NUL terminator and trust every length field. It does not use it
 or stream classes either.
 """
 
-from __future__ import annotations
-
 import codecs
 import struct
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Manages a connection's binary-protocol prepared statements: parameters, long data and cursors."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field

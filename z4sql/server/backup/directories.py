@@ -7,8 +7,6 @@ The files are moved one by one. Meanwhile, the file `UNFINISHED` names the copy 
 belong. No peer starts while that file exists, and the next command first moves those files into that copy.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

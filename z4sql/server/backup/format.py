@@ -4,8 +4,6 @@ A backup is a zstd-compressed tar archive that `tar --zstd -x` can unpack. It co
 ``backup.json``, then the state files, and finally ``SHA256SUMS``.
 """
 
-from __future__ import annotations
-
 import json
 import tarfile
 from collections.abc import Iterable, Iterator, Sequence

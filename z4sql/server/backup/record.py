@@ -1,7 +1,5 @@
 """The time of the newest verified backup, which ``z4t backup --record`` stores and the peers export."""
 
-from __future__ import annotations
-
 from typing import Final
 
 RECORD_KEY: Final = "z4/backup-verified-at"

@@ -10,8 +10,6 @@ process was only paused, the commands proceed. Otherwise they are discarded, and
 it had just been elected.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from datetime import timedelta

@@ -7,8 +7,6 @@ was not closed cleanly must write during recovery. If the disk is full, deleting
 for those writes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

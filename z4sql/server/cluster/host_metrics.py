@@ -1,7 +1,5 @@
 """Collects the load, queue lengths and replication lag of the Raft host, for metrics and status."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from dataclasses import dataclass

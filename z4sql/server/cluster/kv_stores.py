@@ -1,7 +1,5 @@
 """Locates the cluster's key-value stores, either as a local replica or on other peers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final

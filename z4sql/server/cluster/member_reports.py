@@ -12,8 +12,6 @@ The leader reports to all members which peers are low on space. For a key-value 
 only some peers, every peer rejects new values unless a majority of the store's voters has enough space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

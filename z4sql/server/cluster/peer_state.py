@@ -1,7 +1,5 @@
 """This peer's replica of the task state, and the cluster clock that is derived from it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path

@@ -5,8 +5,6 @@ slow to apply them. The peer therefore starts a *probe*, a linearizable read of 
 default. When it completes, the replica has every write that was acknowledged before it started.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Publishes this peer's addresses in the replicated state, where the other peers look them up."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, Protocol
 

@@ -4,8 +4,6 @@ The first shard stores the tasks and creates the other shards. The built-in shar
 peers. Users can create additional key-value shards, which are replicated to a subset of the peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ Raft replicates one entry at a time, and a small command costs about as much as 
 while a command is in flight therefore waits for that command, and then shares the next log entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

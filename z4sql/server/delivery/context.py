@@ -1,7 +1,5 @@
 """The interfaces that delivery needs from its peer, and the context that its components share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Runs the leader's loops over leases in steps, with one budget per event loop iteration for all of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 Each line has one topic, and is omitted if it has nothing to say. That limits the length to `MAX_LINES`.
 """
 
-from __future__ import annotations
-
 import shlex
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads the task counts and the overdue tasks of each namespace from this peer's state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

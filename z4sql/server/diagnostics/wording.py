@@ -1,7 +1,5 @@
 """Formats the counts and times in explanations and alerts."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from typing import Final

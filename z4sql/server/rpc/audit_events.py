@@ -4,8 +4,6 @@ By default, an event has the declared action, the namespace of the request and a
 is registered for the request type can refine it. Events never include payloads, metadata or credentials.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import singledispatch

@@ -5,8 +5,6 @@ actions are aggregated over one second. Every idle worker writes keys, so a call
 are aggregated over an hour. `z4sql.proto.rpcs` declares which RPCs are audited.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ An open stream is closed when its caller loses the permission for it. A peer wit
 `Guard` and permits every call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64decode
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Identifies the author of a change: the authenticated user, the client's address and its reason."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, cast

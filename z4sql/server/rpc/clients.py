@@ -4,8 +4,6 @@ A client is one connection of one user, and is named ``USER@ADDRESS``. The user 
 has several users.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import quote, unquote
 

@@ -14,8 +14,6 @@ The status codes have these meanings:
 - INTERNAL: The server has a bug. Its log contains the details.
 """
 
-from __future__ import annotations
-
 import grpc
 from google.protobuf.any_pb2 import Any
 from google.protobuf.duration_pb2 import Duration

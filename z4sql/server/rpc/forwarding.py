@@ -7,8 +7,6 @@ If `Forwarding.unary` or `Forwarding.call_leader` fails, the error indicates whe
 not executed or may have been executed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Connects the RPC method table, health checks and reflection to the service port."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reports whether a peer is ready for calls, and if not, why. Used by probes and load balancers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Sends the responses of a stream in request order while later requests are in flight."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable

@@ -1,7 +1,5 @@
 """Splits the result of a list RPC into pages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Limits the total memory that requests use, and aborts the slowest requests when it is exceeded."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Keeps the backlog of a client's writes out of the queues in which all later writes would wait for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable

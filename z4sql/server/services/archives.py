@@ -1,7 +1,5 @@
 """The Archives service, through which the archiver reads finished tasks in the order they finished."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Final

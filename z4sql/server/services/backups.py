@@ -3,8 +3,6 @@
 Shards that have no replica on this peer are fetched from other peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """The components that the RPC handlers of one peer share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raftcore import Host

@@ -1,7 +1,5 @@
 """The RPCs that create tasks individually, in batches or over streams."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping

@@ -4,8 +4,6 @@ Every search skips the namespaces that the reader may not read before it applies
 can neither appear in an explanation nor displace a task from it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Explains a task for ``GET /v1/explain``, ``z4t task explain`` and SQL."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ Each peer keeps its faults in memory, so a restart clears them. Fault injection 
 and cannot be combined with an access file or certificates.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

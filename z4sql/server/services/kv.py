@@ -4,8 +4,6 @@ Each store has its own leader. Other peers forward writes to it and retry them w
 clients do not notice elections. A peer without a replica of a store also forwards reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Iterator

@@ -4,8 +4,6 @@ They use the same dispatcher, leases and sessions as `ConsumeStream`. A lease ou
 it, and lasts until it is settled or expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The Admin RPCs that control which peers are voters and leaders, and that report planned replica changes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import timedelta
 from typing import Final, assert_never

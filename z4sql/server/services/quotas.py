@@ -4,8 +4,6 @@ The API presents one quota for each name. Its limits on tasks and records are st
 limits on keys are stored in the default key-value store, so that each state machine enforces its own.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from contextlib import suppress

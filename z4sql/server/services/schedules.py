@@ -3,8 +3,6 @@
 Any peer accepts these calls, and forwards changes to the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from calendar import monthrange

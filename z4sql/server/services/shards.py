@@ -1,7 +1,5 @@
 """The Admin RPCs that create, place, query and delete key-value shards on a subset of the peers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import replace

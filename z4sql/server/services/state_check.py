@@ -1,7 +1,5 @@
 """The CheckState RPC, which hashes a peer's state so that it can be compared with that of other peers."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

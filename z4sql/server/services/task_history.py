@@ -1,7 +1,5 @@
 """Reads the rows of the history of changes that the rules of an explanation request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Set
 from datetime import datetime
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Finds the tasks that a request selects in the indexes, for ListTasks, ChangeTasks and CancelBatch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Set
 from math import isqrt

@@ -3,8 +3,6 @@
 Each change is encoded only once for all clients, and the memory of unsent responses is limited.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Final

@@ -4,8 +4,6 @@ gRPC requests are recognized by their content type, and all other requests are r
 and ``Origin`` checks apply to the JSON API and to every route that is added to `ServiceApp`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from http import HTTPStatus

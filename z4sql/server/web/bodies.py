@@ -1,7 +1,5 @@
 """Reads HTTP request bodies within a shared memory limit. At the limit, the slowest upload is aborted."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final

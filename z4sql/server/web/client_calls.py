@@ -4,8 +4,6 @@ This is the path of `Client`, typed tasks, Django and Celery. It has the same re
 leaves every request to the application that needs one of the application's checks or error messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from http import HTTPStatus

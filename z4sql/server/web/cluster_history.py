@@ -4,8 +4,6 @@ The response contains one data point per minute for each peer, the current statu
 such as leader changes and peers becoming unreachable or recovering. All times come from this peer's clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import deque

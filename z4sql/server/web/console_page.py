@@ -4,8 +4,6 @@ The console's files are public and contain no data. The page fetches its data th
 user's token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import sha256
 from importlib.resources import files

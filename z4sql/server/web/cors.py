@@ -5,8 +5,6 @@ loopback. Such requests are detected by the ``Origin`` header, the ``Sec-Fetch-S
 Metadata Request Headers), or a ``Host`` that is not a name of this peer (DNS rebinding).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from http import HTTPStatus

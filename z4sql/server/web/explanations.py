@@ -1,7 +1,5 @@
 """Serves ``GET /v1/explain``, which the console and ``z4t task explain`` call."""
 
-from __future__ import annotations
-
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 

@@ -6,8 +6,6 @@ same as for gRPC. With the content type ``application/proto``, the request and t
 protobuf messages, which saves their conversion. The blocking Python client uses that form.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

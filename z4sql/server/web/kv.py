@@ -4,8 +4,6 @@ Each request maps to one call of the `KeyValue` service, with the same permissio
 Watches are sent as server-sent events.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping

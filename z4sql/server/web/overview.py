@@ -5,8 +5,6 @@ pages cost no more than one. Names, counts and due times come from this peer's s
 errors come from SQL, so they match the results of a user's own queries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

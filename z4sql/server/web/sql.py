@@ -4,8 +4,6 @@ The peer process parses neither the request nor the response, so that large quer
 heartbeats.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping, Sequence

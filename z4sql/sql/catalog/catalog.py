@@ -1,7 +1,5 @@
 """The catalog of the `z4` database."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from z4sql.mysql.dictionary.catalog import HelpTopic, ServerCatalog

@@ -1,7 +1,5 @@
 """The topics of the HELP statement. The reference of the SQL tables is built from the same text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ The binder merges a view into the query, which then reads the view's base table.
 bounds to those of the query.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

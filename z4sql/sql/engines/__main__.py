@@ -1,7 +1,5 @@
 """Entry point of a template or an engine process that is not forked. See `lifecycle.spawn`."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """The program of an engine process, which runs one query at a time and requests the rows of its tables."""
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

@@ -1,7 +1,5 @@
 """The SQL process's handles for the template and for an engine process."""
 
-from __future__ import annotations
-
 import os
 import selectors
 import signal

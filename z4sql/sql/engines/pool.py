@@ -1,7 +1,5 @@
 """Lends engine processes to queries, serves their scans, and limits their total memory."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

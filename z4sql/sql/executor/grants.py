@@ -1,7 +1,5 @@
 """Restricts a query to the namespaces that its user may read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pyarrow as pa

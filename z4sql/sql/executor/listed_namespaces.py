@@ -4,8 +4,6 @@ A query that scanned without such a namespace would see later writes to the othe
 then move past the first tasks of the new namespace, and never read them.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Computes the columns that are derived from a task's payload, and parses it once for all of them."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -3,8 +3,6 @@
 A projection evaluates no expression. Exports rely on it for their speed and their bounded memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final

@@ -4,8 +4,6 @@ A query normally folds case and accents to compare strings, and parses metadata,
 use what is known about the task columns to avoid that work without changing the result.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from datetime import tzinfo

@@ -1,7 +1,5 @@
 """Estimates the number of rows in z4's tables, for the column TABLE_ROWS of ``information_schema``."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Final

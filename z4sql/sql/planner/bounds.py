@@ -1,7 +1,5 @@
 """Sets of time intervals, namespaces and task IDs that bound a scan, with their unions and intersections."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final

@@ -9,8 +9,6 @@ supported function returns NULL for a NULL argument, so no condition is TRUE for
 outer join.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

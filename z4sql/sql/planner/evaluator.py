@@ -3,8 +3,6 @@
 This keeps the scan bounds consistent with how the engine evaluates rows.
 """
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 from sqlglot import exp

@@ -1,7 +1,5 @@
 """Recognizes the queries that need no bounds, because they read few tasks however many are stored."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from sqlglot import exp

@@ -3,8 +3,6 @@
 The results depend on the structure of the query, but not on the values of its literals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ Every accepted condition is not TRUE if the column is NULL. A scan can therefore
 side of an outer join too, because the padded rows that replace them fail the condition.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

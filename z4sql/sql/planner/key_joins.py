@@ -1,7 +1,5 @@
 """Finds the tables to which a table is joined on the task's key, so that it can inherit their bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from sqlglot import exp

@@ -1,7 +1,5 @@
 """Determines which bounds the tables of a rejected query lack. `unbounded` builds the error from them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import reduce
 from operator import and_

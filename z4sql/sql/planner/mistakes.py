@@ -1,7 +1,5 @@
 """Finds conditions that cannot match as intended, so that the query can warn of them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Searches for the periods of time in which a condition on deliver_at can hold."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from itertools import chain

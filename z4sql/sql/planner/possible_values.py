@@ -1,7 +1,5 @@
 """Finds the possible values of columns of other tables, derived tables and subqueries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -5,8 +5,6 @@ TRUE (neither FALSE nor NULL). The intervals may be too wide but never too narro
 in three-valued logic, so NOT is pushed down to the operands.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Lets the scan of a single-table SELECT do the work of its aggregates, ORDER BY or LIMIT."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cached_property
 from operator import attrgetter

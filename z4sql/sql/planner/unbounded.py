@@ -4,8 +4,6 @@ The corrected query has the result of the rejected one. Its bounds are true for 
 where they cannot remove the unmatched rows of an outer join.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from operator import attrgetter

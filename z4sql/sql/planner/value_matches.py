@@ -6,8 +6,6 @@ equals a constant or fits a pattern. Outside a match, the column is the first ma
 `parse_match` replaces each number with its spellings, and `normalize_value` defines which strings are equal.
 """
 
-from __future__ import annotations
-
 import math
 import unicodedata
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Computes the run times of a schedule on the leader, because they depend on the peer's time zone data."""
 
-from __future__ import annotations
-
 from calendar import monthrange
 from copy import copy
 from datetime import MAXYEAR, UTC, date, datetime, timedelta, tzinfo

@@ -1,7 +1,5 @@
 """Converts the result of a command that creates tasks into an ID or an error for each requested task."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field

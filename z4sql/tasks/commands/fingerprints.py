@@ -1,7 +1,5 @@
 """Hashes requests, to distinguish a retry from a different request that has the same request ID."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

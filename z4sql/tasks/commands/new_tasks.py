@@ -1,7 +1,5 @@
 """Validates and encodes the tasks of a create command. `z4sql.tasks.commands.builder` builds the command."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from z4sql.proto.fields import MAX_METADATA_PAIRS

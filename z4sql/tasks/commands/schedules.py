@@ -3,8 +3,6 @@
 All times are the cluster's wall-clock time (`z4sql.tasks.formats.clock_steps`), in microseconds.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from datetime import UTC, timedelta

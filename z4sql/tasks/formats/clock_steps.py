@@ -9,8 +9,6 @@ expire_at, and next_attempt_at if `FLAG_BY_CLOCK` is set. A monotonic time is di
 was in effect at that time, so past timestamps do not move when the clock is changed.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from typing import Final, NamedTuple

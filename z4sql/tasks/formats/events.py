@@ -11,8 +11,6 @@ separated by null bytes. Storing it here costs nothing when a task is leased or 
 The detail of a requested change can be followed by its user and its reason, each preceded by a null byte.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ every release and under every version of Python. It therefore accepts only a fix
 decomposition and case folding cannot change (Unicode Character Encoding Stability Policies).
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

@@ -1,7 +1,5 @@
 """Defines the results of commands, which peers of different releases must encode identically."""
 
-from __future__ import annotations
-
 import json
 import struct
 from enum import IntEnum

@@ -4,8 +4,6 @@
 its value. `Extra.LAST_STEP` repeats the name of the last one, so that SQL can read it without decoding them.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ then `FAILURE_COLUMNS` for each failure. All values are text, so that a scan can
 summaries in one step. Times are microseconds of monotonic cluster time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import attrgetter
 from typing import Final

@@ -4,8 +4,6 @@ The *weight* of a task is its size in bytes plus a surcharge for each element th
 The steps of leasing and of bulk work are limited in *items*. A heavy task counts as several items.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

@@ -6,8 +6,6 @@ tasks, a lease command moves each callback out of this lane (`LaneTable.release`
 ordinary task.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass, field
 from typing import Final

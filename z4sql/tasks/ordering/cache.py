@@ -1,7 +1,5 @@
 """Caches lanes between writes, and tracks which of them a command has changed."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcore import Batch, Store

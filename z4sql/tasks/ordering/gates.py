@@ -12,8 +12,6 @@ after each command is bounded, regardless of the number of namespaces. See `z4sq
 example.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """The arithmetic of concurrency and rate limits."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from math import ceil
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Each waiting task is one key of the store. The first task of a queue, its *head*
 record, so that loading a lane needs no scan.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left, insort
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Finds dead tasks through the failure summaries, without reading the tasks that have never failed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Generator
 from contextlib import closing

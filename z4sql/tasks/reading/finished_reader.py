@@ -4,8 +4,6 @@ A deleted entry leaves a tombstone, which scans must skip at least until the nex
 the oldest entries and then scans again, so the reader remembers where each scan can resume.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import islice, tee
 from typing import NamedTuple

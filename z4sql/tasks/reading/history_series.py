@@ -1,7 +1,5 @@
 """Searches one series of the history of changes, without reading all of its rows."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Set
 from itertools import islice

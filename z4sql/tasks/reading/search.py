@@ -1,7 +1,5 @@
 """Finds tasks in the search index. See `z4sql.tasks.formats.runs`."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

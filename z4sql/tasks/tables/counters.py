@@ -1,7 +1,5 @@
 """Counts the tasks of each namespace by state."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from typing import Final

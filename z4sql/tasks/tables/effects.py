@@ -1,7 +1,5 @@
 """The changes that the state machine reports to delivery, so that delivery need not interpret commands."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -12,8 +12,6 @@ repeated ack can be recognized.
 A stored task can have a lease without a lease batch, because releases before 0.4.0 wrote none.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing

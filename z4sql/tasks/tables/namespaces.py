@@ -1,7 +1,5 @@
 """Defines, validates and stores the delivery and retention settings of namespaces."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set

@@ -15,8 +15,6 @@ limit key or a batch. Records are counted only for quotas that limit them, and a
 (`z4sql.tasks.transitions.quotas`).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ The deduplication window is measured with command stamps, so every replica expir
 log entry. An ID that is older than the window is treated as unknown, even if it has not been deleted yet.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection
 from heapq import merge

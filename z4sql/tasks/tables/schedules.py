@@ -8,8 +8,6 @@ even if the leader changes.
 All times are the cluster's wall-clock time (`z4sql.tasks.formats.clock_steps`), in microseconds.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence

@@ -8,8 +8,6 @@ Keys are stored with the request IDs (`z4sql.tasks.tables.requests`). If retenti
 period ends, the key remains and later expires like a request ID.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """Applies the commands that configure a namespace or the cluster."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Creates the task of a namespace's ``on_dead`` hook, in the command that makes a task dead."""
 
-from __future__ import annotations
-
 import json
 
 from z4sql.proto.fields import Extra

@@ -1,7 +1,5 @@
 """Applies the commands of the leader's job that maintains the search index."""
 
-from __future__ import annotations
-
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.record import Record
 from z4sql.tasks.formats.runs import IndexState

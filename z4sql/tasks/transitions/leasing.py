@@ -1,7 +1,5 @@
 """Leases due tasks to a consumer."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

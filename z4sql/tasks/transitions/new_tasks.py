@@ -8,8 +8,6 @@ Every transition that creates tasks takes these steps in order, for all of its t
 4. `count_new_tasks` updates the counters, and creates the namespaces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Stores the leases that were taken from handlers which may still be running."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from raftcore import Batch, Store

@@ -1,7 +1,5 @@
 """Changes schedules, and creates the tasks of their runs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

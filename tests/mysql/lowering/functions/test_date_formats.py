@@ -1,7 +1,5 @@
 """Tests that TIME_FORMAT parses its pattern as MySQL does."""
 
-from __future__ import annotations
-
 import pytest
 
 from z4sql.mysql.lowering.functions.date_formats import time_format

@@ -5,8 +5,6 @@ string, null or an error code. Forms on which MySQL and MariaDB disagree are omi
 `mysql_expressions.jsonl` has the results for dates, times, intervals and JSON, from MySQL only.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -5,8 +5,6 @@ an error code) and, if z4 produces the same ones, to the warnings. Cases in whic
 omitted, as are z4's intentional differences.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

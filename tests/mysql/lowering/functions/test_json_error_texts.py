@@ -4,8 +4,6 @@
 and position of a parse error may differ, because they come from z4's parser.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

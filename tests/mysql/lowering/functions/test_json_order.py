@@ -1,7 +1,5 @@
 """Tests that JSON values sort as in MySQL, by type and then by value, and equal values share a key."""
 
-from __future__ import annotations
-
 import json
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests for JSON path syntax: a path starts with ``$`` and a member with ``.``, or it is error 3143."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sql.planner_tables import NOW_US

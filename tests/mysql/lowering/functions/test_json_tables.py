@@ -3,8 +3,6 @@
 `tests/corpus/json_tables.jsonl` has the queries, each with MySQL's rows or error code.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for sizes and precisions, which MySQL accepts only as constants within a valid range."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sql.service import run_query

@@ -1,7 +1,5 @@
 """Tests that unusual arguments produce MySQL 9.7's result or a descriptive error."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mysql.front_driver import FrontDriver

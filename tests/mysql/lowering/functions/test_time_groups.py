@@ -1,7 +1,5 @@
 """Tests that dashboard-style time buckets are integers, regardless of fractional seconds."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster of raftcore.kv processes, on loopback or in separate network namespaces."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

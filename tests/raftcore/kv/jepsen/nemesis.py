@@ -1,7 +1,5 @@
 """Seeded fault injection for a test cluster. Each fault is reverted before the next one starts."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests that batches from many connections do not starve a large batch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from functools import partial

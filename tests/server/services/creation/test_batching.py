@@ -1,7 +1,5 @@
 """Tests that creates wait for the command in flight, and never for a timer."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a request has the same outcome whether or not it shares a command with other requests."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Callable, Sequence

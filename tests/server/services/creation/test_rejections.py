@@ -1,7 +1,5 @@
 """Tests the bounds of the log of rejected creates. ``test_producers.py`` tests it on real peers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

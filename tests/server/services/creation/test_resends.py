@@ -1,7 +1,5 @@
 """Tests which resent batches share the result of their original, under a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the task in the response to a create."""
 
-from __future__ import annotations
-
 import pytest
 
 from z4sql.proto import z4_pb2 as pb

@@ -1,7 +1,5 @@
 """Tests that the creates of one stream keep their order through any peer and across leadership transfers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from random import Random
 

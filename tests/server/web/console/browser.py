@@ -1,7 +1,5 @@
 """Opens, operates and inspects the console in a real browser."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ A real peer and real workers first run `shop.py` for a simulated hour, using the
 customer then gets no receipt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import linecache
 import logging

@@ -1,7 +1,5 @@
 """Fixtures for three real peers with authentication, and for a browser that signs in to them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

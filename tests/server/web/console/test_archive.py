@@ -1,7 +1,5 @@
 """Tests in a real browser that the console finds tasks that exist only in the archive."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

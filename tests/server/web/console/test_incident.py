@@ -1,7 +1,5 @@
 """Investigates the incident of `incident.py` in a real browser, with one peer and real workers."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

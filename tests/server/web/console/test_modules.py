@@ -1,7 +1,5 @@
 """Tests for the console's input parsing, search and export modules, run in Node.js without a browser."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

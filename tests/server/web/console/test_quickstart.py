@@ -1,7 +1,5 @@
 """Diagnoses the failure of docs/quickstart.md in a real browser."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

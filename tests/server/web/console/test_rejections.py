@@ -1,7 +1,5 @@
 """Shows a rejected create in a real browser."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 from playwright.sync_api import expect, sync_playwright

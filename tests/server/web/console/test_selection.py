@@ -5,7 +5,6 @@ The tests share their tasks. Each computes its expectations from the current one
 
 # The fixtures are imported, and then named as parameters.
 # ruff: noqa: F811
-from __future__ import annotations
 
 import csv
 import os

@@ -1,7 +1,5 @@
 """Implements the functions for IP addresses and UUIDs. MySQL manual: Miscellaneous Functions."""
 
-from __future__ import annotations
-
 import re
 import struct
 

@@ -1,7 +1,5 @@
 """Translates CAST, CONVERT and COLLATE. MySQL manual: Cast Functions and Operators."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from decimal import Decimal
 

@@ -1,7 +1,5 @@
 """Translates IF, CASE, COALESCE, GREATEST and similar. MySQL manual: Flow Control Functions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -3,8 +3,6 @@
 The parsing itself is in `z4sql.mysql.values.date_parsing` and `z4sql.mysql.values.temporal`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import datetime, timedelta

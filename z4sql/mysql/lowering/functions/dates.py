@@ -3,8 +3,6 @@
 MySQL manual: Date and Time Functions; Time Zone Support.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta

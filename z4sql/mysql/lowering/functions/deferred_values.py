@@ -1,7 +1,5 @@
 """The function through which the engine fetches the values of deferred columns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 

@@ -4,8 +4,6 @@ For flat documents, a path that consists only of member names is passed to DuckD
 allows dots, spaces and quotes in names. All other paths are passed unchanged to the Python functions.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import NamedTuple

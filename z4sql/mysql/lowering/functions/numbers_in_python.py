@@ -3,8 +3,6 @@
 Their callers are the translations in `numbers` and other modules, and the macros in ``macros.sql``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from decimal import ROUND_HALF_UP, Context, Decimal

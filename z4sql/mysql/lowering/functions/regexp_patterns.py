@@ -4,8 +4,6 @@ MySQL uses ICU's syntax. The `regex` package supports nearly all of it, includin
 backreferences. Most patterns are simple enough for DuckDB's RE2, which gives the same result faster.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from math import prod

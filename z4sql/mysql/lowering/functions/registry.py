@@ -11,8 +11,6 @@ There are three ways to register a translation. Prefer the first one that is suf
 - `function`, if the translation needs the syntax trees of the arguments or the state of the statement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The pattern is compiled to a regular expression that has one group for each spec
 are then built from the text of those groups.
 """
 
-from __future__ import annotations
-
 import calendar
 import re
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The conversions between time zones that DuckDB calls in Python. MySQL manual: Time Zone Support."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Final

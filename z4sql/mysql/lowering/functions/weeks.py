@@ -4,8 +4,6 @@ A week mode is a number from 0 to 7. It selects the first day of the week, the r
 the days before week 1 are in week 0 or in the last week of the previous year.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Final
 

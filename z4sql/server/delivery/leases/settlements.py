@@ -1,7 +1,5 @@
 """Writes the acks, nacks, extensions and releases of leases to the log, in batches of bounded cost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Tracks the namespaces that the cleanup pass for expired leases and old tasks must visit."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, insort
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Reports the task counts and ages of all namespaces, and discards the state of deleted namespaces."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -4,8 +4,6 @@ Each loop sleeps for at least its working time multiplied by `IDLE_RATIO`. While
 task is running, many namespaces are visited less often.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Looks for rare problems in all namespaces once a minute, and repairs or logs them."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from typing import Final

@@ -4,8 +4,6 @@
 rules. A new edit is also recorded in the plan (`record_interruption`).
 """
 
-from __future__ import annotations
-
 import json
 from copy import copy
 from dataclasses import replace

@@ -8,8 +8,6 @@ The scheduler limits both its time per event loop iteration and the total size o
 keeps it from stalling the peer or filling the Raft log's proposal queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import time

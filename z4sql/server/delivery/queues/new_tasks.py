@@ -5,8 +5,6 @@ the lease refers to them by their positions (``has_new_tasks`` in ``command.prot
 it like any other lease. If it leases nothing, the tasks that were created are delivered in the usual way.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Finds the time until which the queue of a namespace may sleep."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import heappop, heappush
 from typing import Final

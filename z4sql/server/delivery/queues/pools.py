@@ -4,8 +4,6 @@ Consumers and queues never refer to each other directly. They meet in one `Pool`
 pattern, so that the leader's work is not the product of the number of consumers and of namespaces.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from itertools import islice

@@ -1,7 +1,5 @@
 """The steps of CancelBatch, which searches for the tasks of a batch and cancels them one by one."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Takes the steps of a bulk change for as long as the deadline of its call allows."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Proposes the commands of a bulk change, for a range of keys or for one task at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The steps of DeleteNamespace: check for held tasks, pause the namespace, purge it and delete it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Limits the work that batches of new tasks put into the Raft log, where every later write waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -5,8 +5,6 @@ immediately, and a busy leader proposes the next batch when a log entry has been
 with the load and with the commit latency, without a timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

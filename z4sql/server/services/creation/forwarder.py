@@ -1,7 +1,5 @@
 """Forwards task creation requests to the leader in batches, and retries them when the leader changes."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections import deque

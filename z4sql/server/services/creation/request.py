@@ -1,7 +1,5 @@
 """The request to which every RPC that creates tasks is converted. A single task is a batch of one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

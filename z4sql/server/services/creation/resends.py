@@ -5,8 +5,6 @@ state machine recognizes the request ID, but only after the leader has built and
 This module merely saves that work: a resent batch that it does not recognize is still applied only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """What a large request to create tasks holds on the leader while it is being committed."""
 
-from __future__ import annotations
-
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.services.creation.admission import Admission

@@ -1,7 +1,5 @@
 """Builds the responses to task creation requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import compress
 from typing import Final

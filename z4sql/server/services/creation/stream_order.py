@@ -8,8 +8,6 @@ Two rules prevent a request from overtaking another:
 2. No request is proposed locally while `StreamOrder.diverted_count` is positive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

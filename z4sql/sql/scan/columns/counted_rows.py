@@ -5,8 +5,6 @@ requests the column `ROWS`. One returned row may then represent many tasks. The 
 segment, so if a query's time range shifts, only the two segments at its ends must be counted again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

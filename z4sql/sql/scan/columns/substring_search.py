@@ -1,7 +1,5 @@
 """Rules out tasks for a search clause without an index, by looking for substrings in their stored text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from functools import lru_cache

@@ -3,8 +3,6 @@
 All bounds are compared with key suffixes, which hold a task's `deliver_at` and its sequence number.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

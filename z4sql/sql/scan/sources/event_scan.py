@@ -3,8 +3,6 @@
 The events of a whole batch are decoded together. `z4sql.tasks.formats.events` defines their format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads ``task_failures`` and ``task_steps``, which have one row for each item of a list in a record."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import ClassVar, Final

@@ -6,8 +6,6 @@ it. By then, most namespaces are still unchanged, so the store and the column ca
 others are read through one `StoreView` from the start of the scan, which is slower.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from contextlib import nullcontext
 from heapq import nlargest

@@ -1,7 +1,5 @@
 """Streams the table ``schedules``, which can be too large to read on the event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds the tables that are always read in full, from the store or from rows that the peer sends."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence

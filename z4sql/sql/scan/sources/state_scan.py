@@ -13,8 +13,6 @@ namespaces' counters show that there are more, a scan of the tasks finds the oth
 A filter on the column ``state`` uses the indexes of ``running`` and ``dead`` too, but keeps the key order.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Container, Generator, Iterable, Iterator, Mapping, Sequence, Set

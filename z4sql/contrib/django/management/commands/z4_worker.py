@@ -1,7 +1,5 @@
 """The ``manage.py z4_worker`` command."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from argparse import ArgumentParser

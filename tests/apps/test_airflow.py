@@ -113,9 +113,15 @@ def test_dag_runs_each_try_once_when_the_leader_is_killed(airflow: Deployment) -
     (airflow.directory / "hold").unlink()
 
     assert airflow.wait_for(read_outcome, "the end of the DAG") == [("success",)]
-    instances = query_airflow(airflow, "SELECT task_id, map_index, try_number, state FROM task_instance")
+    instances = query_airflow(
+        airflow, "SELECT task_id, region_index, try_number, state FROM task_instance WHERE working_set"
+    )
     assert sorted(instances) == [(*instance, "success") for instance in TASK_INSTANCES]
-    ((total,),) = query_airflow(airflow, "SELECT value FROM xcom WHERE task_id = 'add_up'")
+    ((total,),) = query_airflow(
+        airflow,
+        "SELECT value FROM xcom_v2 JOIN task_instance ON task_instance.id = task_instance_id "
+        "WHERE task_id = 'add_up'",
+    )
     assert json.loads(str(total)) == 14
     expected_runs = ["add_up", "add_up", "list_numbers", "square(1)", "square(2)", "square(3)"]
     assert sorted(runs.read_text().split()) == expected_runs

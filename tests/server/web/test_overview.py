@@ -235,6 +235,10 @@ def test_stuck_group_and_rate_limited_key_are_reported() -> None:
 
         cluster.clock.advance(timedelta(minutes=15))
         wait_for(lambda: is_serving_sql(cluster.sql_port), "the SQL port")
+        # The first alerts are cached, and omit the tasks of the last second. NOW() ignores the test's clock.
+        is_old = f"SELECT deliver_at < NOW(6) - INTERVAL 1 SECOND FROM all_tasks WHERE id = '{last}'"
+        wait_for(lambda: [*query(cluster.sql_port, is_old)] == [(1,)], "the last task to be a second old")
+
         (alert,) = wait_for(lambda: list_alerts("orders"), "an alert for the group")
         start = f"orders has 3 tasks waiting in 1 stuck group: group 'order 7' is blocked by task {first}, "
         assert alert.startswith(start)

@@ -34,7 +34,7 @@ _INTEGRATION_TESTS = ("tests/apps", "tests/contrib", "tests/engines", "tests/sql
 """The tests that use other software, whose names every page may cite."""
 _FRAMEWORKS = {
     "celery": ("celery", "kombu"),
-    "django": ("django_tasks", "django.conf", "django.db", "django.test"),
+    "django": ("django.tasks", "django.conf", "django.db", "django.test"),
     "pydantic": ("pydantic",),
 }
 """The packages whose names a paragraph may cite if it, its heading or the title mentions the framework."""

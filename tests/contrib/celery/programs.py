@@ -121,6 +121,10 @@ class ObservedRequest(Request):
         directory, call = self.args
         Path(directory, f"accepted-{call['name']}").touch()
 
+    def _success_was_stored(self) -> bool:
+        # On Redis, Celery 5.7 would drop a crashed call if another one with its ID had succeeded by then.
+        return False
+
 
 @shared_task(name="run_early", bind=True, max_retries=None, throws=(TimeoutError,), Request=ObservedRequest)
 def run_early(self: Any, directory: str, call: Call) -> None:

@@ -322,6 +322,21 @@ def test_end_of_an_old_run_does_not_replace_the_state_of_a_later_one(
         wait_until(shared_link, "SUCCESS NoneType")
 
 
+@on_each_backend
+def test_crash_is_not_taken_for_the_success_of_another_message_with_its_id(
+    shop: Shop, tmp_path: Path
+) -> None:
+    with start_worker(shop, tmp_path / "log", "--concurrency=1"):
+        first = echo.delay(1)
+        wait_until(first, "SUCCESS int")
+        tasks.crash.apply_async(task_id=first.id)
+        wait_for(lambda: not {task.state for task in shop.find_tasks(first)} & {"scheduled", "leased"})
+
+    succeeded, crashed = shop.find_tasks(first)
+    assert (succeeded.state, crashed.state) == ("done", "dead")
+    assert "WorkerLostError" in crashed.last_error
+
+
 def test_worker_that_is_lost_after_sending_a_retry_does_not_revoke_the_task(
     shop: Shop, tmp_path: Path
 ) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import chord, group, version_info
+from celery import chord, group
 from celery.result import AsyncResult
 
 from tests.contrib.celery import application as tasks
@@ -127,26 +127,21 @@ def test_tasks_that_end_while_no_worker_runs_fail_their_canvases(
 def test_each_ending_fails_the_canvas_and_calls_the_errback_once(shop: Shop, tmp_path: Path) -> None:
     shop.client.namespaces.set(shop.namespace, max_attempts=2)
     path, revoked = tmp_path / "records", ("canceled", "REVOKED TaskRevokedError")
-    rejection = "Reject" if version_info >= (5, 7) else "TaskError"
     deleted = Canvas(shop, tmp_path, tasks.block.s(str(path)))
     endings = [
         (Canvas(shop, tmp_path, first), *expected)
         for first, *expected in (
             (tasks.fail.s("ana"), "dead", "FAILURE ValueError"),
             (tasks.crash.s(), "dead", "FAILURE WorkerLostError"),
-            (
-                tasks.reject.s(False),
-                "dead",
-                f"FAILURE {rejection}",
-            ),
+            (tasks.reject.s(False), "dead", "FAILURE TaskError"),
             (tasks.reject.s(True), "dead", "FAILURE TaskError"),
             (shop.app.signature("unknown"), "dead", "FAILURE NotRegistered"),
             (echo.s(1).set(expires=-1), *revoked),
             (tasks.buy.s("listed"), "done", "FAILURE SoldOut"),
         )
     ]
-    nested = (tasks.reject.s(True) | group(echo.s(), echo.s() | echo.s()) | echo.s()).delay()
-    forked = chord([tasks.reject.s(True) | group(echo.s(), echo.s())])(echo.s())
+    nested = (tasks.reject.s(False) | group(echo.s(), echo.s() | echo.s()) | echo.s()).delay()
+    forked = chord([tasks.reject.s(False) | group(echo.s(), echo.s())])(echo.s())
     corrupted = chord([echo.s(1), echo.s(2).set(queue="other")])(echo.s())
     stored = shop.client.get(shop.namespace, shop.find_tasks(corrupted.parent[0])[0].id)
     shop.client.update(shop.namespace, stored.id, payload=stored.payload.replace(b"[[1]", b"[[1", 1))

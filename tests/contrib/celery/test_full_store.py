@@ -215,11 +215,11 @@ def test_worker_of_another_broker_waits_for_space(address: str, client: Client, 
             assert (describe(result), read_lines(tmp_path / name)) == (outcome, errors), name
 
 
-def test_chord_fails_when_a_result_fits_only_once(client: Client, address: str, tmp_path: Path) -> None:
-    client.namespaces.set("once.celery", max_attempts=1)
+@pytest.mark.usefixtures("client")
+def test_chord_fails_when_a_result_fits_only_once(address: str, tmp_path: Path) -> None:
     url = f"z4://{address}/once"
     with create_app(url) as app, run_celery_worker(url, tmp_path / "log", "--pool=solo"):
-        members = [tasks.noise.s(40_000), tasks.reject.s(True)]
+        members = [tasks.noise.s(40_000), tasks.reject.s(False)]
         callback = chord(members, echo.s(), app=app).delay()
         assert isinstance(callback.get(timeout=HANG_TIMEOUT_S, propagate=False), ChordError)
         assert list(map(describe, callback.parent.results)) == ["SUCCESS str", "FAILURE TaskError"]

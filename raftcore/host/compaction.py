@@ -18,6 +18,7 @@ from raftcore.core.errors import Stalled
 from raftcore.core.progress import ProgressState
 from raftcore.core.types import Index, ShardId
 from raftcore.host.context import HostContext
+from raftcore.host.jobs import await_thread
 from raftcore.host.loop import HostLoop
 from raftcore.host.runner import ReplicaRunner
 from raftcore.host.snapshots import Snapshots
@@ -351,14 +352,11 @@ class Compactor:
         started_s = time.monotonic()
         reclaiming = asyncio.ensure_future(asyncio.to_thread(self._context.store.reclaim))
         try:
-            await asyncio.shield(reclaiming)
+            # The thread must finish before the store is closed.
+            await await_thread("log reclaim", reclaiming)
         except Stalled as error:
             self._log_stall("log_reclaim_postponed", error)
             return False
-        except asyncio.CancelledError:
-            # Cancellation does not stop the thread, which must finish before the store is closed.
-            await asyncio.wait([reclaiming])
-            raise
 
         log.info("log_space_reclaimed", duration_ms=int(1000 * (time.monotonic() - started_s)))
         return True

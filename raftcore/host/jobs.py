@@ -118,5 +118,29 @@ async def _keep_running(guard: JobGuard, run: Callable[[], Awaitable[object]]) -
         await asyncio.sleep(_RESTART_PAUSE_S)
 
 
+async def await_shared[T](work: asyncio.Future[T]) -> T:
+    """Return the result of `work`, which continues if the caller is canceled.
+
+    The owner of `work` must retrieve its error, because no caller may be left to receive it. This replaces
+    `asyncio.shield`, which logs such an error even if the owner expects it.
+    """
+    if not work.done():
+        await asyncio.wait([work])
+    return work.result()
+
+
+async def await_thread[T](name: str, work: asyncio.Future[T]) -> T:
+    """Return the result of a thread's `work`. A cancellation cannot stop the thread, and so waits for it.
+
+    An error after the cancellation counts as an error of the job `name`.
+    """
+    try:
+        return await await_shared(work)
+    except asyncio.CancelledError:
+        with JobGuard(name):
+            await await_shared(work)
+        raise
+
+
 def _describe(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"

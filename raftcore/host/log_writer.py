@@ -19,7 +19,7 @@ from raftcore.core.errors import DiskFull, Stalled, StorageError
 from raftcore.core.messages import Message
 from raftcore.core.ready import WriteSet
 from raftcore.core.types import NodeId, ShardId
-from raftcore.host.jobs import JobGuard
+from raftcore.host.jobs import JobGuard, await_shared
 from raftcore.host.runner import ReplicaRunner
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.watermark import Watermarks
@@ -326,7 +326,7 @@ class WatermarkRecorder:
         """Sync and close the file."""
         self._stopping.set()
         if self._syncing is not None:
-            await asyncio.shield(self._syncing)
+            await await_shared(self._syncing)
         self._file.close()
 
     async def _sync_while_dirty(self) -> None:

@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
-from raftcore import FIRST_SHARD, ShardId
+from raftcore import FIRST_SHARD, NodeId, ShardId
+from raftcore.transport.base import Invitation
 from tests.simulation.machine import Machine
 from tests.simulation.plan import Plan
 from tests.simulation.waiting import RECOVERY_S, poll
@@ -222,3 +223,19 @@ async def repeated_addition_is_interrupted_before_its_invitation(world: PeerWorl
     added.kill()
     await world.faults.kill(leader, 0)
     added.start()
+
+
+@case()
+async def invitation_is_rejected_after_its_sender_has_left(world: PeerWorld) -> None:
+    """The rejection is expected, so it is no error even if no caller is left to receive it."""
+    machine = world.cluster.machines[1]
+    replicas = machine.peer.host._replicas
+    invitation = Invitation("another cluster", ShardId(KEYS + 1), NodeId(1_000), machine.name)
+    async with machine.peer.host._context.changing:
+        joining = machine.process.create_task(replicas.join(invitation))
+        await _reach(lambda: replicas._changes)
+        machine.process.call_soon(joining.cancel)
+        await _reach(joining.cancelled)
+        (replacement,) = replicas._changes
+    await _reach(replacement.done)
+    assert replacement.exception()

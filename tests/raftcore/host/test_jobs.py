@@ -1,6 +1,7 @@
 """Tests the policy for errors in background jobs."""
 
 import asyncio
+import gc
 from types import SimpleNamespace
 
 import pytest
@@ -66,3 +67,26 @@ def test_job_that_ends_is_reported_and_restarted_unless_it_was_canceled(
         runner.run(start_and_cancel())
     assert [(event["event"], event["job"]) for event in events] == [("background_job_failed", "test")]
     assert len(counted) == 1
+
+
+@pytest.mark.parametrize(("error", "report_count"), [(DiskFull, 0), (KeyError, 1)])
+async def test_cancellation_waits_for_a_thread_and_reports_only_its_unexpected_error(
+    counted: list[None], caplog: pytest.LogCaptureFixture, error: type[Exception], report_count: int
+) -> None:
+    work = asyncio.get_running_loop().create_future()
+    caller = asyncio.create_task(jobs.await_thread("test", work))
+    await asyncio.sleep(0)
+    caller.cancel()
+    await asyncio.wait([caller], timeout=0.01)
+    assert not caller.done()
+
+    with capture_logs():
+        work.set_exception(error())
+        await asyncio.wait([caller])
+    assert caller.cancelled()
+    assert len(counted) == report_count
+
+    # asyncio logs an error that nobody has retrieved when it frees the future.
+    del work, caller
+    gc.collect()
+    assert not caplog.records

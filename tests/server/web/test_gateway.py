@@ -120,8 +120,8 @@ async def test_stalled_uploads_are_evicted_to_admit_others(path: str) -> None:
         await client.finished
 
 
-async def test_request_parsing_stops_when_client_disconnects(
-    calls: ASGIApp, monkeypatch: pytest.MonkeyPatch
+async def test_request_parsing_stops_quietly_when_client_disconnects(
+    calls: ASGIApp, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def read(data: bytes, message: Message, on_value: Callable[[], None]) -> None:
         while b"endless" in data:
@@ -136,6 +136,7 @@ async def test_request_parsing_stops_when_client_disconnects(
     async with asyncio.timeout(HANG_TIMEOUT_S):
         await asyncio.gather(leaving.finished, waiting.finished)
     assert (leaving.status, waiting.status) == (499, 200)
+    assert not caplog.records
 
 
 async def test_large_requests_of_one_client_do_not_delay_others(

@@ -483,7 +483,9 @@ class StepRunner:
     async def _wait_async(self, future: Future[HandlerVerdict | None]) -> None:
         # A step that has finished is stored even if the handler is canceled in the meantime.
         if not future.done():
-            await asyncio.shield(asyncio.wrap_future(future))
+            response = asyncio.wrap_future(future)
+            await asyncio.wait([response])
+            response.result()  # If the sink has canceled the request, this cancels the handler.
         self._end_if(future.result())
 
     def _check_active(self) -> None:

@@ -30,6 +30,7 @@ from starlette.types import Receive, Scope, Send
 
 from h2rpc.read_scheduler import Share
 from h2rpc.sockets import address_text
+from raftcore import await_shared
 from z4sql.server.rpc.errors import (
     NO_LEADER,
     OUTCOME_UNKNOWN,
@@ -344,7 +345,7 @@ async def _convert_in_thread(
 
         converting = asyncio.ensure_future(asyncio.to_thread(convert, check_cancelled))
         try:
-            return await asyncio.shield(converting)
+            return await await_shared(converting)
         except asyncio.CancelledError:
             cancelled.set()
             with suppress(CallError):

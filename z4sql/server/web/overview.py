@@ -19,7 +19,7 @@ from grpc import StatusCode
 from starlette.requests import Request
 from starlette.responses import Response
 
-from raftcore import StorageError
+from raftcore import StorageError, await_shared
 from z4sql.access.users import EVERYTHING, Grant
 from z4sql.server.diagnostics.alerts import Alert, ErrorGroup, join_namespaces
 from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
@@ -132,7 +132,7 @@ class Overview:
         user = admitted.user_name if admitted else ANONYMOUS_USER
         grant = admitted.grant if admitted else EVERYTHING
 
-        response = await asyncio.shield(self._get_or_compute(user, grant))
+        response = await await_shared(self._get_or_compute(user, grant))
         return Response(response, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
 
     async def list_rows(self, user: str, grant: Grant) -> LiveRows:
@@ -146,13 +146,13 @@ class Overview:
         if view.response is None or view.response.done():
             view.response = None
             view.refresh_at_s = view.early_refresh_at_s
-        response = await asyncio.shield(self._get_or_compute(user, grant))
+        response = await await_shared(self._get_or_compute(user, grant))
 
         # If the charts are still being computed, wait longer, and compute the response again.
         if view.refresh_task is not None:
             await asyncio.wait((view.refresh_task,), timeout=_ALERTS_WAIT_S)
             view.started_s = 0.0
-            response = await asyncio.shield(self._get_or_compute(user, grant))
+            response = await await_shared(self._get_or_compute(user, grant))
 
         content = json.loads(response)
         rows = [
@@ -201,6 +201,7 @@ class Overview:
 
         view.started_s = now_s
         view.response = asyncio.create_task(self._compute(view, user, grant))
+        view.response.add_done_callback(_retrieve_error)
         return view.response
 
     async def _compute(self, view: _View, user: str, grant: Grant) -> bytes:
@@ -402,6 +403,12 @@ def _encode_error(group: ErrorGroup) -> Row:
         "last": format_timestamp(group.last),
         "search": group.search,
     }
+
+
+def _retrieve_error(response: asyncio.Task[bytes]) -> None:
+    """Keep asyncio from logging an error whose clients have left. The next request computes it again."""
+    if not response.cancelled():
+        response.exception()
 
 
 def _count_tasks(namespaces: Iterable[NamespaceStatus]) -> tuple[int, int]:

@@ -103,10 +103,11 @@ def _deploy(clusters: dict[Application, Servers], load: str) -> Iterator[list[De
         for application, cluster in clusters.items():
             if load == "coroutines" and application.library == CELERY.library:
                 continue  # Celery has no asynchronous interface.
-            deployments.append(stack.enter_context(closing(LOADS[load](application, cluster))))
 
-        for deployment in deployments:
+            # Hundreds of producers that start together would starve the servers, and calls would time out.
+            deployment = stack.enter_context(closing(LOADS[load](application, cluster)))
             deployment.warm_up()
+            deployments.append(deployment)
         yield deployments
 
 

@@ -11,8 +11,6 @@ from benchmarks.apps import HANDLER_S, INSTANCE_VARIABLE, PAYLOAD, RESULT, URL_V
 _URL = os.environ[URL_VARIABLE]
 _MAX_PROCESSES = 16
 """Enough for 1,600 tasks per second. A higher concurrency only increases the prefetch."""
-_TIMEOUT_S = 120
-"""Dozens of producers start at once on two cores, so their first calls can exceed the default timeouts."""
 
 app = Celery("benchmark")
 app.conf.task_default_queue = f"benchmark{os.environ[INSTANCE_VARIABLE]}"
@@ -23,8 +21,9 @@ if _URL.startswith("amqp://"):
         broker_url=_URL, task_default_queue_type="quorum", broker_transport_options={"confirm_publish": True}
     )
 else:
-    app.conf.broker_url = f"z4://{_URL}?timeout={_TIMEOUT_S}"
-app.conf.broker_connection_timeout = _TIMEOUT_S
+    app.conf.broker_url = f"z4://{_URL}"
+# Dozens of producers start at once, which can exceed the default of 4 s.
+app.conf.broker_connection_timeout = 120
 
 
 @app.task(name="job")

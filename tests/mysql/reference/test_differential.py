@@ -1,11 +1,12 @@
 """Compares generated queries with MySQL. Replay one query with ``Z4_SQL="SELECT ..."``."""
 
 import os
+import re
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-from tests.mysql.reference.comparison import MySqlRunner, QueryResult, Z4Runner, rows_of_corpus, same
+from tests.mysql.reference.comparison import MySqlRunner, QueryResult, Row, Z4Runner, rows_of_corpus, same
 from tests.mysql.reference.expressions import queries
 from tests.samples import repeats
 from z4sql.mysql.lowering.functions.numbers_in_python import _MARKS_OF
@@ -14,6 +15,12 @@ pytestmark = pytest.mark.system
 
 ROWS = rows_of_corpus(200)
 CHECKS = [HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much]
+GROUPED = re.compile(r"SELECT (?:DISTINCT )?(.+?) AS k\b.*? (FROM tasks WHERE .+?)(?: GROUP BY | UNION |$)")
+"""Matches the key and the source of a query whose first column, ``k``, identifies a group."""
+TWO_SPELLINGS = (
+    "FROM tasks WHERE namespace = 'welcome_emails' AND deliver_at >= '2026-03-01' "
+    "AND deliver_at < '2026-03-04' AND LOWER(id) LIKE 't%'"
+)
 
 
 def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
@@ -26,7 +33,27 @@ def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
             return None  # A known difference: z4 accepts the mixes of three collations that MySQL rejects.
         error = ours.error and (ours.error.code, ours.error.message)
         return f"ours {error or found[:3]}, theirs {expected[:3] if isinstance(expected, list) else expected}"
-    return _rows_difference(ours, sql, found, expected)
+
+    mismatch = _rows_difference(ours, sql, found, expected)
+    grouped = GROUPED.match(sql)
+    if mismatch is None or grouped is None:
+        return mismatch
+
+    # Any member can name a group, such as 't' or 'T'. MySQL's own choice depends on its plan.
+    names = _name_groups(theirs, *grouped.groups())
+    return _rows_difference(ours, sql, _rename_groups(found, names), _rename_groups(expected, names))
+
+
+def _name_groups(theirs: MySqlRunner, key: str, source: str) -> dict[bytes | None, bytes | None]:
+    """Map each value of ``key`` in ``source`` to one fixed member of the group in which MySQL puts it."""
+    first = f"FIRST_VALUE({key}) OVER (PARTITION BY {key} ORDER BY id)"
+    members = theirs.run_query(f"SELECT {key}, {first} {source}")
+    assert isinstance(members, list), members
+    return dict(members)
+
+
+def _rename_groups(rows: list[Row], names: dict[bytes | None, bytes | None]) -> list[Row]:
+    return [(names.get(key, key), *others) for key, *others in rows]
 
 
 def _rows_difference(ours: Z4Runner, sql: str, found: QueryResult, expected: QueryResult) -> str | None:
@@ -58,6 +85,26 @@ def test_generated_queries_match_mysql(ours: Z4Runner, theirs: MySqlRunner, coun
 
     compare()
     assert has_rows, "only errors and empty results were compared"
+
+
+@pytest.mark.parametrize(
+    ("rows", "is_valid"),
+    [
+        ([(b"t", b"4")], True),
+        ([(b"T", b"4")], True),
+        ([("ť".encode(), b"4")], False),
+        ([(b"T", b"3")], False),
+        ([(b"t", b"2"), (b"T", b"2")], False),
+    ],
+)
+def test_only_a_member_can_name_a_group(
+    ours: Z4Runner, theirs: MySqlRunner, monkeypatch: pytest.MonkeyPatch, rows: list[Row], is_valid: bool
+) -> None:
+    sql = f"SELECT CAST(id AS CHAR(1)) AS k, COUNT(*) AS a {TWO_SPELLINGS} GROUP BY k"
+    assert difference(ours, theirs, sql) is None
+
+    monkeypatch.setattr(ours, "run_query", lambda _: rows)
+    assert (difference(ours, theirs, sql) is None) == is_valid
 
 
 @pytest.mark.parametrize(

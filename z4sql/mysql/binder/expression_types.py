@@ -84,7 +84,9 @@ BOOL: Final = SqlType(Kind.BOOL)
 DOUBLE: Final = SqlType(Kind.DOUBLE)
 NULL: Final = SqlType(Kind.NULL)
 DATE: Final = SqlType(Kind.DATE)
-BINARY: Final = SqlType(Kind.BINARY, collation=Collation.BINARY)
+BINARY: Final = SqlType(Kind.BINARY, collation=Collation.BINARY, coercibility=IMPLICIT)
+BYTES: Final = replace(BINARY, coercibility=LITERAL)
+"""The type of a binary literal or of ``CHAR(10)``, which becomes text when combined with a text column."""
 JSON: Final = SqlType(Kind.JSON, collation=Collation.BIN)
 TEXT: Final = text(Collation.AI_CI, LITERAL)
 TEXT_BIN: Final = text(Collation.BIN, LITERAL)
@@ -156,6 +158,18 @@ def common_type(types: Iterable[SqlType]) -> SqlType:
     return text(Collation.AI_CI, coercibility)
 
 
+def combined_type(types: Sequence[SqlType]) -> SqlType:
+    """Return the type of a string that is built from values of ``types``.
+
+    It is binary if a binary string is among the values with the lowest coercibility.
+    """
+    strings = [type_ if type_.kind is Kind.BINARY else as_string_type(type_) for type_ in types]
+    lowest = min(type_.coercibility for type_ in strings)
+    if any(type_.kind is Kind.BINARY and type_.coercibility == lowest for type_ in strings):
+        return replace(BINARY, coercibility=lowest)
+    return common_type(types)
+
+
 def unify(types: Iterable[SqlType]) -> SqlType:
     """Return the result type of CASE, COALESCE, UNION or a similar construct over these operand types."""
     # NULL fits every type, so it does not affect the result.
@@ -184,9 +198,7 @@ def unify(types: Iterable[SqlType]) -> SqlType:
         return datetime(scale)
 
     # Strings, and any other mixture of kinds, result in a string.
-    if Kind.BINARY in kinds:
-        return BINARY
-    return common_type(known)
+    return combined_type(known)
 
 
 def type_of_value(value: object) -> SqlType:
@@ -206,7 +218,7 @@ def type_of_value(value: object) -> SqlType:
             _, digits, exponent = value.as_tuple()
             return decimal(scale=-int(exponent), digits=len(digits))
         case bytes():
-            return BINARY
+            return BYTES
         case _:
             # A string's scale is its precision when it is read as a time: 2 for '10:30:00.25'.
             fraction = re.search(r"\d\.(\d*)", str(value))

@@ -378,6 +378,11 @@ class ErrorCode(IntEnum):
         "HY000",
         "The regular expression pattern exceeds limits on size or complexity.",
     )
+    CANNOT_CONVERT_STRING = (
+        3854,
+        "HY000",
+        "Cannot convert string x'{}' from binary to utf8mb4. To combine bytes, use CAST(text AS BINARY).",
+    )
     REGEXP_INVALID_CAPTURE_GROUP_NAME = 3887, "HY000", "A capture group has an invalid name."
     TABLE_VALUE_CONSTRUCTOR_MUST_HAVE_COLUMNS = (
         3942,

@@ -307,6 +307,13 @@ def as_text(value: Typed) -> Typed:
     return Typed(text, as_string_type(value.type))
 
 
+def as_exact_text(value: Typed) -> Typed:
+    """Convert ``value`` like `as_text`, except that invalid bytes fail the query instead of becoming NULL."""
+    if value.kind is Kind.BINARY:
+        return Typed(sql("my_exact_text({})", value), as_string_type(value.type))
+    return as_text(value)
+
+
 def _to_string(value: Typed) -> Node:
     scale = value.type.scale
     match value.kind:
@@ -444,7 +451,7 @@ def convert(value: Typed, target: SqlType) -> Node:
         return sql("null::{}", engine_type(target))
     match target.kind:
         case Kind.STRING:
-            return as_text(value).node
+            return as_exact_text(value).node
         case Kind.INT if value.kind is not Kind.BOOL:
             return value.node
         case Kind.INT | Kind.DOUBLE | Kind.DECIMAL:

@@ -3,7 +3,7 @@
 import re
 import struct
 
-from z4sql.mysql.binder.expression_types import BINARY, INT, TEXT
+from z4sql.mysql.binder.expression_types import BYTES, INT, TEXT
 from z4sql.mysql.errors import UdfError
 from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.mysql.lowering.expressions import Lowering
@@ -16,7 +16,7 @@ from z4sql.mysql.values.warnings import truncate_for_message, warn
 
 formula("INET_ATON", INT, "my_inet_aton({})", as_text)
 formula("INET_NTOA", TEXT, "my_inet_ntoa({})", integer)
-formula("UUID_TO_BIN", BINARY, "my_uuid_to_bin({}, coalesce({}, 0))", as_text, integer)
+formula("UUID_TO_BIN", BYTES, "my_uuid_to_bin({}, coalesce({}, 0))", as_text, integer)
 declare_unsupported(
     "INET6_ATON INET6_NTOA IS_IPV4 IS_IPV6 IS_IPV4_COMPAT IS_IPV4_MAPPED",
     "store addresses as strings and match them with REGEXP or LIKE",

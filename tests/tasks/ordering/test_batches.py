@@ -59,7 +59,9 @@ class Driver:
         return any(lease_outcome(self.apply(self.commands.lease("w", 1 << 60, dues))))
 
     def settle(self, task_id: str, kind: SettleKind) -> None:
-        task = self.get(task_id)
+        self.end_lease(self.get(task_id), kind)
+
+    def end_lease(self, task: Task, kind: SettleKind) -> None:
         self.apply(
             self.commands.settle([Settlement(task.task_key, task.lease_token, kind, self.log.monotonic_us)])
         )
@@ -278,6 +280,7 @@ def test_callbacks_see_exact_counts_in_random_histories(
     chance = random.Random(seed)
     tasks: dict[str, Task] = {}
     deleted: list[Task] = []
+    revoked: list[Task] = []
     monkeypatch.setattr(cache, "_MAX_CACHED_LANES", 0)
     driver.apply(driver.log.builder.set_namespace("n", SettingsChange(max_concurrency=3)))
     for name in "ab":  # A callback that never starts prevents the counts from restarting.
@@ -294,13 +297,17 @@ def test_callbacks_see_exact_counts_in_random_histories(
         elif chance.random() < 0.2:
             task = chance.choice([*tasks.values()])
             driver.change(task.id, chance.choice([kind for kind in ChangeKind if kind != ChangeKind.UPDATE]))
+            changed = driver.find(task.id)
+            if task.state is State.LEASED and (changed is None or changed.state is not State.LEASED):
+                revoked.append(task)
         else:
             task = chance.choice(unfinished)
             if task.state is State.LEASED:
                 kinds = [SettleKind.ACK, SettleKind.DEAD, SettleKind.NACK, SettleKind.RELEASE]
                 driver.settle(task.id, chance.choice(kinds))
-            else:
-                driver.lease(task.id, task.id)
+            elif not driver.lease(task.id, task.id) and revoked:
+                # A revoked lease keeps its slot until its handler stops, which could block all later steps.
+                driver.end_lease(revoked.pop(0), SettleKind.ACK)
 
         after_step = driver.find(task.id)
         if after_step is None:

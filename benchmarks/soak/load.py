@@ -45,8 +45,9 @@ _SQL_TIMEOUT_S: Final = 60
 _SEARCH: Final = "SELECT 'search', deliver_at, id, state, unique_key FROM search WHERE value IN ({customers})"
 _SCAN: Final = """
     SELECT 'scan', deliver_at, id, state, unique_key FROM tasks
-    WHERE namespace LIKE '%' AND LOWER(metadata->>'$.user_id') IN ({customers})
+    WHERE namespace LIKE '%' AND CONCAT(metadata->>'$.user_id', '') IN ({customers})
       AND (deliver_at BETWEEN '1970-01-01' AND '{near}' OR deliver_at BETWEEN '{start}' AND '{stop}')"""
+"""The reference for `_SEARCH`. CONCAT keeps it from using the search index."""
 _RECENT: Final = f"""FROM tasks WHERE namespace = '{send_message.namespace}'
     AND deliver_at BETWEEN NOW() - INTERVAL 1 HOUR AND NOW() + INTERVAL 1 DAY"""
 _QUERIES: Final = (

@@ -48,8 +48,10 @@ IMPLICIT: Final = 2
 """The collation coercibility of columns, user variables and casts."""
 LITERAL: Final = 4
 """The collation coercibility of literals, and of strings that functions produce from other types."""
-_NUMERIC: Final = 5
+NUMERIC: Final = 5
 """The collation coercibility of numeric and temporal values."""
+IGNORABLE: Final = 6
+"""The collation coercibility of NULL."""
 
 _COLLATION_PRECEDENCE: Final = (Collation.BIN_0900, Collation.BIN, Collation.AS_CS, Collation.AS_CI)
 """The collations that win over the default one at equal coercibility, strongest first."""
@@ -91,7 +93,7 @@ JSON: Final = SqlType(Kind.JSON, collation=Collation.BIN)
 TEXT: Final = text(Collation.AI_CI, LITERAL)
 TEXT_BIN: Final = text(Collation.BIN, LITERAL)
 TEXT_BIN_0900: Final = text(Collation.BIN_0900, LITERAL)
-PRINTED: Final = text(Collation.AI_CI, _NUMERIC)
+PRINTED: Final = text(Collation.AI_CI, NUMERIC)
 """The type of a numeric or temporal value that is converted implicitly to a string."""
 
 

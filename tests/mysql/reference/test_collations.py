@@ -1,6 +1,6 @@
 """Compares the results of string functions with MySQL's for every combination of argument collations."""
 
-from itertools import product
+from itertools import permutations, product
 
 import pytest
 
@@ -79,3 +79,16 @@ def test_group_concat_keeps_bytes_that_are_not_text(
     expected = theirs.run_query(sql)
     assert b"FF" in expected[0][0]
     assert ours.run_query(sql) == expected
+
+
+# MySQL rejects both of these pairs for REGEXP_REPLACE.
+@pytest.mark.parametrize("call", [call for call in CALLS if not call.startswith("REGEXP_REPLACE")])
+def test_null_combines_with_bytes_that_are_not_text(ours: Z4Runner, theirs: MySqlRunner, call: str) -> None:
+    compared = 0
+    for pair in permutations(["NULL", "CONCAT(LEFT(payload, 0), x'FF')"]):
+        sql = f"SELECT HEX(COALESCE({call.format(*pair)}, 'é')) {SOURCE}"
+        expected = theirs.run_query(sql)
+        if isinstance(expected, list):
+            assert ours.run_query(sql) == expected, sql
+            compared += 1
+    assert compared

@@ -8,6 +8,8 @@ import { formatCount, parseTimestamp, plural } from "./times.js";
 
 // A view of whole namespaces aggregates more tasks than this only if the user asks for it.
 export const MAX_UNASKED_TASKS = 10_000;
+// A scan also pays for each namespace, and the column cache does not keep small ones.
+const MAX_UNASKED_NAMESPACES = 1_000;
 // The states whose tasks the table `namespaces` counts.
 export const STORED_STATES = ["scheduled", "leased", "done", "dead", "expired", "canceled"];
 const MAX_BARS = 72;
@@ -20,22 +22,30 @@ export const countLink = (n, selection, kind) =>
 
 export const sumStates = (byState) => STORED_STATES.reduce((sum, name) => sum + byState[name], 0);
 
-// Return the number of tasks in each of `STORED_STATES` in the namespaces of a selection. This reads no task.
+// Return the number of a selection's `namespaces`, and of their tasks in each of `STORED_STATES`. This reads no task.
 export async function fetchStoredCounts({ namespaces }) {
   const sums = STORED_STATES.map((state) => `COALESCE(SUM(tasks_${state}), 0) AS ${state}`);
-  const [byState] = await queryRows(
-    `SELECT ${sums.join(", ")} FROM namespaces WHERE ${matchNamespaces("name", namespaces)}`,
+  const [stored] = await queryRows(
+    `SELECT COUNT(*) AS namespaces, ${sums.join(", ")} FROM namespaces WHERE ${matchNamespaces("name", namespaces)}`,
   );
-  return byState;
+  return stored;
 }
 
+// Return whether the namespaces of `stored` counts are aggregated only if the user asks for it.
+export const isCostly = (stored) => sumStates(stored) > MAX_UNASKED_TASKS || stored.namespaces > MAX_UNASKED_NAMESPACES;
+
 // Return the result of `fetchCounts` for whole namespaces, from their `stored` counts. Overdue and failing tasks are
-// counted only while they are selected, and `charted` selects only the tasks around now.
-export async function deriveCounts(selection, stored) {
+// counted only while they are selected, and `charted` selects only the tasks around now. If that would scan too many
+// namespaces, nothing is charted, and `total` can be undefined.
+export async function deriveCounts(selection, { namespaces, ...stored }) {
   const byState = { ...stored, all: sumStates(stored) };
   if (!stored.scheduled) Object.assign(byState, { overdue: 0, failing: 0 });
 
   const selected = selection.params.state ?? "all";
+  if (namespaces > MAX_UNASKED_NAMESPACES && selection.table === "tasks") {
+    return { total: byState[selected], byState, charted: null };
+  }
+
   if (!(selected in byState)) {
     const [{ n }] = await selection.select("COUNT(*) AS n");
     byState[selected] = n;

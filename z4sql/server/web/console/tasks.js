@@ -3,15 +3,7 @@
 import { LONG_TIMEOUT_MS, QUERY_TIMEOUT, literal, queryRows } from "./api.js";
 import { ARCHIVE_QUERY_OPTIONS, hasArchive } from "./archive.js";
 import { BULK_ACTIONS, runBulkAction } from "./bulk_actions.js";
-import {
-  MAX_UNASKED_TASKS,
-  countsChart,
-  deriveCounts,
-  fetchChart,
-  fetchCounts,
-  fetchStoredCounts,
-  sumStates,
-} from "./counts.js";
+import { countsChart, deriveCounts, fetchChart, fetchCounts, fetchStoredCounts, isCostly } from "./counts.js";
 import { deferred } from "./deferred.js";
 import {
   actionButton,
@@ -251,8 +243,7 @@ async function countTasks(selection, viewState) {
 
   try {
     const stored = selection.hasWholeNamespaces && !countOptions && (await fetchStoredCounts(selection));
-    const isLarge = stored && sumStates(stored) > MAX_UNASKED_TASKS;
-    return await (isLarge ? deriveCounts(selection, stored) : fetchCounts(selection, countOptions));
+    return await (stored && isCostly(stored) ? deriveCounts(selection, stored) : fetchCounts(selection, countOptions));
   } catch (error) {
     viewState.skipsCount = error.code === QUERY_TIMEOUT;
     return null;
@@ -269,6 +260,7 @@ function chartSection(selection, counts, { viewState, reload }) {
   const uncounted = (text) => note(text, "Count with a longer timeout");
   const partial = (text) => note(text, "Count and chart all times");
   if (!counts) return uncounted("The tasks were not counted.");
+  if (counts.total === undefined) return partial("These tasks are counted only on request.");
   if (!counts.total) return null;
   if (!counts.charted) return partial("These tasks are charted only on request.");
 

@@ -9,6 +9,7 @@ from raftcore import CoreConfig
 from z4sql.server.config import (
     ConfigError,
     check_setting,
+    data_directories,
     load,
     split_address,
     unknown_variables,
@@ -213,6 +214,27 @@ def test_service_port_is_ignored_when_service_host_is_set() -> None:
 def test_unknown_variable_is_reported_with_closest_setting() -> None:
     provided = {"Z4_SQLPORT": "1", "Z4_QQQ": "1", "Z4_TOKEN": "t", "Z4_PEER_ID": "p", "PATH": "/"}
     assert unknown_variables(provided) == {"Z4_SQLPORT": "Z4_SQL_PORT", "Z4_QQQ": ""}
+
+
+@pytest.mark.parametrize(
+    ("variable", "setting"),
+    [
+        ("Z4_DB_DATADIR", "Z4_DB_DATA_DIR"),
+        ("Z4_DATA_DIR", "Z4_DB_DATA_DIR"),
+        ("Z4_ACESS_FILE", "Z4_ACCESS_FILE"),
+        ("Z4_access_file", "Z4_ACCESS_FILE"),
+        ("Z4_TLS_CERTFILE", "Z4_TLS_CERT_FILE"),
+    ],
+)
+def test_variable_that_resembles_a_setting_is_refused(variable: str, setting: str) -> None:
+    for read in (load, data_directories):
+        with pytest.raises(ConfigError, match=f"^{variable} is not a setting; did you mean {setting}\\?"):
+            read({}, {"Z4_PEER_ID": "p", variable: "secret"})
+
+
+def test_variables_of_other_programs_and_empty_ones_are_accepted() -> None:
+    others = dict.fromkeys(("Z4_HOME", "Z4_IMAGE", "Z4_VERSION", "Z4_TOKEN_FILE", "Z4_PROFILER_ENABLED"), "1")
+    assert load({}, {"Z4_PEER_ID": "p", "Z4_SQLPORT": "", **others}) == load({}, {"Z4_PEER_ID": "p"})
 
 
 JOIN = "peer1.z4:6356, host2:6356,10.1.1.1:6356,127.0.0.1:6356,127.0.0.1:6456"

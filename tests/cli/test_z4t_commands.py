@@ -849,6 +849,19 @@ def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestC
         assert (code, out) == (2, "") and err.startswith("z4t: -t: ") and "HOST:PORT" in err
 
 
+def test_invalid_endpoint_in_the_environment_names_its_variable(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("Z4_ENDPOINT", "http://localhost:6355")
+    code, _, err = run("info")
+    assert code == 2 and err.startswith("z4t: Z4_ENDPOINT: ")
+
+
+def test_truncated_id_is_told_the_length_of_an_id(run: Run) -> None:
+    code, _, err = run("task", "get", "400SJA7P7JJRQ00000001S000")
+    assert code == 2 and "26 characters" in err
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [

@@ -14,7 +14,9 @@ from z4sql.versions import RELEASE
 
 STATES: Final = get_args(TaskState)
 VERSION_TEXT: Final = f"%(prog)s {RELEASE}"
-MISSING_TASK: Final = "missing task: specify NAMESPACE ID, NAMESPACE/ID, or ID with -ns NAMESPACE"
+MISSING_TASK: Final = (
+    "missing task: specify NAMESPACE ID, NAMESPACE/ID, or ID with -ns NAMESPACE. An ID has 26 characters"
+)
 _MAX_COUNT: Final = 10**15
 _TASK_ID: Final = re.compile(r"[0-9][0-9A-Za-z]{25}")
 Commands = Any

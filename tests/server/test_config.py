@@ -211,9 +211,9 @@ def test_service_port_is_ignored_when_service_host_is_set() -> None:
     assert load({}, environment).service_port == 6355
 
 
-def test_unknown_variable_is_reported_with_closest_setting() -> None:
+def test_unknown_variables_are_listed() -> None:
     provided = {"Z4_SQLPORT": "1", "Z4_QQQ": "1", "Z4_TOKEN": "t", "Z4_PEER_ID": "p", "PATH": "/"}
-    assert unknown_variables(provided) == {"Z4_SQLPORT": "Z4_SQL_PORT", "Z4_QQQ": ""}
+    assert unknown_variables(provided) == ["Z4_SQLPORT", "Z4_QQQ"]
 
 
 @pytest.mark.parametrize(
@@ -223,12 +223,14 @@ def test_unknown_variable_is_reported_with_closest_setting() -> None:
         ("Z4_DATA_DIR", "Z4_DB_DATA_DIR"),
         ("Z4_ACESS_FILE", "Z4_ACCESS_FILE"),
         ("Z4_access_file", "Z4_ACCESS_FILE"),
-        ("Z4_TLS_CERTFILE", "Z4_TLS_CERT_FILE"),
+        ("Z4_ACCESS", "Z4_ACCESS_FILE"),
+        ("Z4_TLS_CA", "Z4_TLS_CA_FILE"),
+        ("Z4_JION", "Z4_JOIN"),
     ],
 )
 def test_variable_that_resembles_a_setting_is_refused(variable: str, setting: str) -> None:
     for read in (load, data_directories):
-        with pytest.raises(ConfigError, match=f"^{variable} is not a setting; did you mean {setting}\\?"):
+        with pytest.raises(ConfigError, match=f"^{variable} is not a setting, but resembles {setting}"):
             read({}, {"Z4_PEER_ID": "p", variable: "secret"})
 
 

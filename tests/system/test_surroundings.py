@@ -46,7 +46,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
         (directory / "temporary").mkdir()
         peer.environment = {
             "Z4_INSECURE": "true",
-            "Z4_SQL_HOST": "::",
+            "Z4_IMAGE": "z4",
             "TMPDIR": str(directory / "temporary"),
             "Z4_ACCESS_FILE": str(_write_access(directory, FORMER)),
             "Z4_DB_DATA_DIR": str(directory / ("long" * 40) / "db"),
@@ -162,4 +162,4 @@ def test_data_directory_is_accessible_only_to_its_owner(peer: PeerProcess) -> No
 def test_unknown_environment_variable_is_logged(peer: PeerProcess) -> None:
     events = [json.loads(line) for line in peer.log.read_text().splitlines() if line.startswith("{")]
     (reported,) = (event for event in events if event["event"] == "unknown_environment_variable")
-    assert (reported["variable"], reported["suggestion"]) == ("Z4_SQL_HOST", "Z4_SQL_PORT")
+    assert reported["variable"] == "Z4_IMAGE"

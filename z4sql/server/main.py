@@ -45,8 +45,8 @@ def run(
         The exit code: 0 after a clean shutdown, and 1 after an error, which is printed to stderr.
     """
     configure_logging(debug=settings.debug_logging_enabled)
-    for variable, suggestion in unknown_variables(os.environ).items():
-        _log.warning("unknown_environment_variable", variable=variable, suggestion=suggestion or None)
+    for variable in unknown_variables(os.environ):
+        _log.warning("unknown_environment_variable", variable=variable)
 
     tune_memory(middle_generation_threshold=3)
     raise_open_file_limit()

@@ -1311,7 +1311,7 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     expect(field).to_have_value("half of a word")
     second = next(at for at in range(3) if at not in (first, served))
     peers[second].kill()
-    expect(outage).to_contain_text(re.compile("No leader. .*2 of 3 voters"))
+    expect(outage).to_contain_text(re.compile("No leader that this peer can reach. .*2 of 3 voters"))
     open_view(page, "#/namespaces/welcome_emails")
     expect(page.locator("main")).to_contain_text("Only the leader can list workers")
     # After the default reads have started to fail, the views still load, and state the age of their data.

@@ -400,7 +400,8 @@ function showError(error, currentRoute) {
 function describeMissingLeader(members) {
   const voters = members.filter(({ voter }) => voter).length;
   const quorum = Math.floor(voters / 2) + 1;
-  return `No leader. Writes and deliveries are stopped until a quorum (${quorum} of ${voters} voters) is reachable.`;
+  const outage = `writes and deliveries are stopped until a quorum (${quorum} of ${voters} voters) is reachable`;
+  return `No leader that this peer can reach. If the other peers have none either, ${outage}.`;
 }
 
 // Report that this peer is unreachable, with links to the current view on the other peers.

@@ -13,6 +13,7 @@ import math
 import os
 import random
 import re
+import statistics
 import subprocess
 import sys
 import threading
@@ -65,6 +66,7 @@ from tests.server.web.console.secured import (  # noqa: F401
     fail,
     wait_for_sql,
 )
+from tests.sql_queries import query
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app.policies import SCHEDULE_OPTIONS, TaskPolicy
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -373,7 +375,10 @@ MEASURE_VIEW_JS = """async (address) => {
 It returns the number of sequential round trips before the view is shown, the number of requests, and the
 milliseconds until all of them have finished.
 """
-MAX_VIEW_CPU_S = 0.5
+SCAN_SQL = """SELECT COUNT(*) FROM tasks WHERE namespace LIKE '%' AND deliver_at >= '1970-01-01'
+AND state = 'scheduled' AND next_attempt_at < NOW(6)"""
+MAX_VIEW_SCANS = 1.75
+"""The limit on a view's CPU time, as a multiple of that of `SCAN_SQL`, which reads every task once."""
 
 
 def cpu_s(pid: int) -> float:
@@ -393,8 +398,14 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
 ) -> None:
     """With many namespaces, each console view loads with little CPU time and within two round trips.
 
-    The elapsed time is printed but not checked, because it depends on the load on the machine.
+    The speed of a machine varies, so a view is compared with a scan that the same peer runs just before it.
     """
+
+    def measure_scan_s() -> float:
+        before_s, started_s = cpu_s(peer.pid), time.monotonic()
+        query(peer.ports.sql, SCAN_SQL)
+        return cpu_s(peer.pid) - before_s - idle * (time.monotonic() - started_s)
+
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         cluster.form()
         (peer,) = cluster.peers
@@ -431,21 +442,21 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
                 "#/sql",
             ),
         ):
-            fewest, least_s = math.inf, math.inf
+            scan_s = statistics.median(measure_scan_s() for _ in range(3))
+            fewest, least_scans = math.inf, math.inf
             # A view reloads if the leader was briefly unreachable, which can happen on a busy machine.
             for _ in range(5):
                 before_s = cpu_s(peer.pid)
                 rounds, requests, took_ms = page.evaluate(MEASURE_VIEW_JS, address)
                 spent_s = cpu_s(peer.pid) - before_s - idle * took_ms / 1000
-                fewest, least_s = min(fewest, rounds), min(least_s, spent_s)
-                print(
-                    f"{address}: {requests} requests, {rounds} rounds, {spent_s:.2f} s CPU, {took_ms:.0f} ms"
-                )
+                scans = spent_s / scan_s
+                fewest, least_scans = min(fewest, rounds), min(least_scans, scans)
+                print(f"{address}: {requests} requests, {rounds} rounds, {spent_s:.2f} s, {scans:.2f} scans")
                 open_view(page, "#/keys")
-                if fewest <= 2 and least_s < MAX_VIEW_CPU_S:
+                if fewest <= 2 and least_scans < MAX_VIEW_SCANS:
                     break
             assert fewest <= 2, address
-            assert least_s < MAX_VIEW_CPU_S, address
+            assert least_scans < MAX_VIEW_SCANS, address
         page.close()
 
 

@@ -57,8 +57,8 @@ STARTED_FIRST = (
     "tests/system/test_ledger_histories.py",
     "tests/documents/test_quickstart.py",
 )
-SYSTEM_TIER_MARKERS = ("system", "slow")
-"""The markers that move a test from `make test` to `make test-system`."""
+TIER_MARKERS = {"main": (), "system": ("system", "slow"), "expensive": ("expensive",)}
+"""The markers of each value of ``--tier``. A test belongs to the last tier of which it has a marker."""
 PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"})
 
 
@@ -281,8 +281,8 @@ def pytest_collection() -> Generator[None, object, object]:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--tier",
-        choices=("main", "system"),
-        help="run only the tests of `make test`, or only those of `make test-system` (default: both)",
+        choices=TIER_MARKERS,
+        help="run only the tests of `make test`, `make test-system` or `make test-expensive` (default: all)",
     )
     parser.addoption(
         "--outdir",
@@ -301,20 +301,25 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return None
 
     source = collection_path.read_text()
-    if tier == "main":
-        markers = read_module_markers(source)
-        is_ignored = any(f"pytest.mark.{name}" in markers for name in (*SYSTEM_TIER_MARKERS, "client"))
-    else:
-        is_ignored = not any(f"pytest.mark.{name}" in source for name in SYSTEM_TIER_MARKERS)
+    module_markers = {marker.removeprefix("pytest.mark.") for marker in read_module_markers(source)}
+    if "client" in module_markers:
+        return True
+    if find_tier(module_markers) == tier:
+        return None
+
+    # A test's own marker can only move it to a later tier than that of its module.
+    is_later_tier = find_tier(module_markers.union(TIER_MARKERS[tier])) == tier
+    has_marked_tests = any(f"pytest.mark.{name}" in source for name in TIER_MARKERS[tier])
 
     # False would override the other plugins and the option ``--ignore``.
-    return True if is_ignored else None
+    return None if is_later_tier and has_marked_tests else True
 
 
-def find_tier(item: pytest.Item) -> str:
-    """Return the value of ``--tier`` that selects a test."""
-    if any(item.get_closest_marker(name) for name in SYSTEM_TIER_MARKERS):
-        return "system"
+def find_tier(markers: set[str]) -> str:
+    """Return the value of ``--tier`` that selects a test with the given markers."""
+    for tier, tier_markers in reversed(TIER_MARKERS.items()):
+        if markers.intersection(tier_markers):
+            return tier
     return "main"
 
 
@@ -330,7 +335,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if not item.get_closest_marker("long") and not item.get_closest_marker("scenario"):
             cases[function] += 1
 
-        for name in ("slow", "long", "scenario"):
+        for name in ("slow", "expensive", "long", "scenario"):
             marker = item.get_closest_marker(f"{name}_after")
             if marker is not None and cases[function] > marker.args[0]:
                 item.add_marker(name)
@@ -338,7 +343,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker("long")
 
     if tier := config.getoption("--tier"):
-        items[:] = [item for item in items if find_tier(item) == tier]
+        items[:] = [item for item in items if find_tier({one.name for one in item.iter_markers()}) == tier]
 
     if hasattr(config, "workerinput"):
         # In this order, modules that start many processes seldom run at the same time.

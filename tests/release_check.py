@@ -73,6 +73,7 @@ STEPS = (
     Step("image", "make image", (_ENGINE, _INDEX)),
     Step("seeds", f"make test-long SEED={_SEED} DURATION=15m"),
     Step("ci", ".ci/run"),
+    Step("expensive", f"make test-expensive REQUIRE_BROWSER=1 {_RESUME}"),
     Step("scenarios", f"make test-scenarios {_RESUME}"),
     Step("long", f"make test-long-cases SEED={_SEED} {_RESUME}"),
 )

@@ -22,6 +22,10 @@ jobs:
           python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
+      - run: make test-expensive
       - run: make test-scenarios
       - run: make test-long DURATION=2h
       - run: make sim DURATION=20m ARGS=--quiet

@@ -47,8 +47,8 @@ def validate_test_names(cell: str) -> None:
 
 
 def is_run_every_time(name: str) -> bool:
-    """Return True unless the named test runs only with the scenarios or the further seeds."""
-    return find_target(name) not in ("long", "scenarios")
+    """Return True unless the named test runs only with the expensive tests, scenarios or further seeds."""
+    return find_target(name) not in ("expensive", "long", "scenarios")
 
 
 def find_target(name: str) -> str:
@@ -68,6 +68,8 @@ def find_target(name: str) -> str:
         return "scenarios"
     if is_marked("long"):
         return "long"
+    if is_marked("expensive"):
+        return "expensive"
     if is_marked("system", "slow"):
         return "system"
     return ""

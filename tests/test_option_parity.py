@@ -13,7 +13,7 @@ from pathlib import Path
 from z4sql.app.functions import EnqueueOptions
 from z4sql.archive.parquet import SCHEMA
 from z4sql.cli.base.output import task_json
-from z4sql.cli.tasks import export, produce
+from z4sql.cli.tasks import export, task_lines
 from z4sql.cli.z4t import make_parser
 from z4sql.client import AsyncClient, Namespace, NewTask, Task, Worker
 from z4sql.client.resources.namespaces import AsyncNamespaces
@@ -110,7 +110,7 @@ def test_ways_to_create_tasks_offer_every_option() -> None:
     check(CREATE, list_parameters(AsyncClient.create), {}, {})
     check(CREATE, list_parameters(NewTask), {}, {})
     check(CREATE, list_outbox_columns(), {}, {})
-    check(CREATE, produce.FIELDS, STORED_NAMES, {})
+    check(CREATE, task_lines.FIELDS, STORED_NAMES, {})
     check(CREATE, {*EnqueueOptions.__annotations__, "namespace", "payload"}, {}, {})
     check(CREATE, list_flags("task", "create"), {"deliver_at": "at", "expire_at": "expire"}, {})
 
@@ -183,4 +183,4 @@ def test_every_printed_field_can_be_exported_and_produced_again() -> None:
     texts = {field.name: "x" for field in fields if field.type == field.TYPE_STRING}
     printed = task_json(Task._from_message(pb.Task(**texts, batch_result=pb.BatchResult(done=1)))).keys()
     assert printed - set(export._CSV_COLUMNS) == set()
-    assert printed - {*produce.FIELDS, *produce._OUTPUT_ONLY_FIELDS} == set()
+    assert printed - {*task_lines.FIELDS, *task_lines._OUTPUT_ONLY_FIELDS} == set()

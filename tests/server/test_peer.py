@@ -17,7 +17,7 @@ from z4sql.server.config import load
 from z4sql.server.metrics_publisher import MetricsPublisher
 from z4sql.server.peer import UnusableSettingError, _check_directories
 from z4sql.server.rpc.health import Health
-from z4sql.server.web.cluster_history import ClusterHistory
+from z4sql.server.services.cluster_monitor import ClusterMonitor
 
 
 def build_partial(kind: Any, **parts: object) -> Any:
@@ -34,7 +34,7 @@ def build_partial(kind: Any, **parts: object) -> Any:
         (MetricsPublisher, "_measure_host"),
         (Health, "check_ready"),
         (MemberReports, "_poll"),
-        (ClusterHistory, "_poll"),
+        (ClusterMonitor, "judge"),
         (KvShard, "state"),
     ],
 )
@@ -62,7 +62,7 @@ async def test_background_loops_continue_after_an_error(
         MetricsPublisher: lambda: build_partial(MetricsPublisher, _state=PeerState(tmp_path)).run(),
         Health: lambda: build_partial(Health, _changed=asyncio.Event(), _guard=JobGuard("readiness")).run(),
         MemberReports: lambda: build_partial(MemberReports).run(),
-        ClusterHistory: lambda: build_partial(ClusterHistory, _response_cache={}).run(),
+        ClusterMonitor: lambda: build_partial(ClusterMonitor, _polls={}).run(),
         KvShard: lambda: build_partial(
             KvShard, _leadership=(1, True), _shard=3, _host=SimpleNamespace(leader=lambda _: 1)
         )._sweep(),
@@ -71,7 +71,7 @@ async def test_background_loops_continue_after_an_error(
         "z4sql.server.metrics_publisher",
         "z4sql.server.rpc.health",
         "z4sql.server.cluster.member_reports",
-        "z4sql.server.web.cluster_history",
+        "z4sql.server.services.cluster_monitor",
     ):
         monkeypatch.setattr(f"{module}._POLL_S", 0.001)
     polling = asyncio.create_task(running[kind]())

@@ -22,9 +22,9 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import NewTask as NewClientTask
 from z4sql.server.rpc.errors import CallError
+from z4sql.server.services.cluster_monitor import ClusterMonitor
 from z4sql.server.services.live_tables import LiveRows, LiveTables
 from z4sql.server.web import overview
-from z4sql.server.web.cluster_history import ClusterHistory
 from z4sql.server.web.overview import Overview
 from z4sql.server.web.sql import SqlQueries
 from z4sql.tasks.formats.model import NewTask
@@ -110,7 +110,12 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
         build_context(reader=reader, now_us=NOW_US),
         cast(LiveTables, Leader()),
         cast(SqlQueries, Sql()),
-        cast(ClusterHistory, SimpleNamespace(list_alerts=tuple, list_rejections=list)),
+        cast(
+            ClusterMonitor,
+            SimpleNamespace(
+                judge=lambda: asyncio.sleep(0, SimpleNamespace(list_problems=list)), list_rejections=list
+            ),
+        ),
         None,
     )
 

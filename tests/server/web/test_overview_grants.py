@@ -36,7 +36,9 @@ async def test_cached_overview_has_exactly_the_namespaces_of_its_grant(
     context = build_context(reader=TaskReader(machine.store), now_us=log.wall_us + 3_600_000_000)
     live: Any = SimpleNamespace(rows=lambda *_: asyncio.sleep(0, LiveRows([])))
     sql: Any = SimpleNamespace(rows=lambda *_: asyncio.sleep(0, []))
-    history: Any = SimpleNamespace(list_alerts=tuple, list_rejections=list)
+    history: Any = SimpleNamespace(
+        judge=lambda: asyncio.sleep(0, SimpleNamespace(list_problems=list)), list_rejections=list
+    )
     guard: Any = SimpleNamespace(
         admit_request=lambda _, request: SimpleNamespace(user_name="ann", grant=Grant(request["patterns"]))
     )

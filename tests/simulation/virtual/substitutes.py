@@ -69,7 +69,7 @@ _SUBSTITUTES = {
     "z4sql.server.index_keeper._POLL_S": 5.0,
     "z4sql.server.index_keeper._START_POLL_S": 2.0,
     "z4sql.server.metrics_publisher._POLL_S": 5.0,
-    "z4sql.server.web.cluster_history._POLL_S": 30.0,
+    "z4sql.server.services.cluster_monitor._POLL_S": 30.0,
 }
 
 

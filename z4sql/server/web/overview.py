@@ -33,10 +33,10 @@ from z4sql.server.diagnostics.rejections import check_rejections
 from z4sql.server.rpc.auth import OVERVIEW, Guard
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import require_open
+from z4sql.server.services.cluster_monitor import ClusterMonitor
 from z4sql.server.services.context import ServiceContext
 from z4sql.server.services.live_tables import LiveRows, LiveTables
 from z4sql.server.web.charts import ChartQueries, Charts, ChartScope, Row, choose_scope, sum_bars
-from z4sql.server.web.cluster_history import ClusterHistory
 from z4sql.server.web.gateway import CONTENT_TYPE
 from z4sql.server.web.sql import ANONYMOUS_USER, SqlQueries
 from z4sql.tasks.formats.record import State
@@ -115,7 +115,7 @@ class Overview:
         context: ServiceContext,
         live: LiveTables,
         queries: SqlQueries,
-        history: ClusterHistory,
+        monitor: ClusterMonitor,
         guard: Guard | None,
     ) -> None:
         self._state = context.state
@@ -123,7 +123,7 @@ class Overview:
         self._clock = context.clock
         self._live = live
         self._chart_queries = ChartQueries(context, queries)
-        self._history = history
+        self._monitor = monitor
         self._guard = guard
         self._views: dict[tuple[str, ...], _View] = {}
 
@@ -215,9 +215,12 @@ class Overview:
         if not self._recency.is_recent:
             notes.append(f"{self._recency.describe_lag()}.")
 
+        health = await self._monitor.judge()
+        peers = [Alert("peer", problem.about, problem.text, 0) for problem in health.list_problems()]
+
         # Any user can cause these alerts, so they come last, where they displace no others in the console.
-        alerts += await asyncio.to_thread(check_rejections, self._history.list_rejections(), grant)
-        return _encode(workload, charts, [*self._history.list_alerts(), *alerts], notes, self._recency.lag_ms)
+        alerts += await asyncio.to_thread(check_rejections, self._monitor.list_rejections(), grant)
+        return _encode(workload, charts, [*peers, *alerts], notes, self._recency.lag_ms)
 
     async def _read_workload(self, reader: TaskReader, grant: Grant) -> Workload:
         now = datetime.fromtimestamp(self._clock.wall_us() / 1e6, UTC)

@@ -359,7 +359,7 @@ MEASURE_VIEW_JS = """async (address) => {
     requests.push(request);
     const response = await request;
     // The leader is polled independently of the view.
-    if (!/GetClusterInfo/.test(url)) rounds.push(round);
+    if (!/points=0/.test(url)) rounds.push(round);
     return response;
   };
   location.hash = address;
@@ -1038,7 +1038,7 @@ def test_users_can_sign_in_with_token_or_password_and_sign_out(
     page.get_by_label("Password").fill(PASSWORD)
     page.get_by_label("Password").press("Enter")
     expect(page.locator(".footer")).to_contain_text("reader (roles: read)")
-    expect(title(page)).to_contain_text("All 3 peers are reachable")
+    expect(title(page)).to_contain_text("3 of 3 voters available")
     press(page, "Sign out")
     expect(page.get_by_label("Token")).to_be_visible()
 
@@ -1322,7 +1322,7 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     expect(field).to_have_value("half of a word")
     second = next(at for at in range(3) if at not in (first, served))
     peers[second].kill()
-    expect(outage).to_contain_text(re.compile("No leader that this peer can reach. .*2 of 3 voters"))
+    expect(outage).to_contain_text(re.compile("no leader that peer. can reach. .*2 of 3 voters"))
     open_view(page, "#/namespaces/welcome_emails")
     expect(page.locator("main")).to_contain_text("Only the leader can list workers")
     # After the default reads have started to fail, the views still load, and state the age of their data.
@@ -1353,4 +1353,4 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     row.get_by_role("button", name="Remove").click()
     press(page, f"Remove {lost}")
     expect(page.get_by_role("status")).to_contain_text(f"Removed {lost}")
-    expect(title(page)).to_contain_text("All 2 peers are reachable: the cluster can tolerate no failures")
+    expect(title(page)).to_contain_text("2 of 2 voters available: the cluster tolerates 0 failures")

@@ -185,7 +185,8 @@ export async function fetchSession() {
 }
 
 export const fetchOverview = () => sendRequest("v1/overview", undefined, { cancelWithView: true });
-export const fetchHistory = (brief = false) => sendRequest(`v1/cluster/history${brief ? "?points=0" : ""}`);
+export const fetchHistory = () => sendRequest("v1/cluster/history");
+export const fetchHealth = () => sendRequest("v1/cluster/history?points=0", undefined, { requestTimeout_ms: 5000 });
 
 export const fetchExplanation = (namespace, id) =>
   sendRequest(`v1/explain?${new URLSearchParams({ namespace, task_id: id })}`, undefined, { cancelWithView: true });

@@ -1,6 +1,6 @@
 // The console's entry point. It renders the sidebar, handles sign-in and routing, and refreshes the visible view.
 
-import { clusterView, fetchClusterStatus } from "./cluster.js";
+import { capitalize, clusterView } from "./cluster.js";
 import { expireDeferred, resetDeferred } from "./deferred.js";
 import { UNCHANGED, button, h, disableActions, icon, logo, readField, stateIcon } from "./dom.js";
 import { errorListView, errorView } from "./errors.js";
@@ -26,8 +26,8 @@ import {
   UnreachableError,
   AbortedError,
   requestCredentialsFromTabs,
-  call,
   clearStorage,
+  fetchHealth,
   signIn as authenticate,
   fetchSession,
   signOut,
@@ -118,24 +118,26 @@ const MAX_REFRESH_S = 30;
 const MAX_RETRY_S = 10;
 const TOAST_MS = 10_000;
 const HEALTH_POLL_MS = 2000;
-const HEALTH_TIMEOUT_MS = 5000;
 // An ordinary failover causes a shorter lag.
 const STALE_MS = 5000;
 const LOADING_DELAY_MS = 400;
 
 /**
  * The result of loading a view. A page that `isStatic` is never loaded again, and `isMessage` replaces a view that
- * could not be loaded.
+ * could not be loaded. A page that `hasWaited` for the peer is not refreshed less often if it was slow.
  * @typedef {{title: string, nodes: unknown[], refreshInterval_s?: number, share?: string, at?: number, alerts?: number,
- *   namespaces?: number, waitedForCharts?: boolean, isStatic?: boolean, isMessage?: boolean}} Page
+ *   namespaces?: number, hasWaited?: boolean, isStatic?: boolean, isMessage?: boolean}} Page
  */
 
 /** @type {{peer: string, cluster: string, version: string, user: string | null, roles: string[]}} Set by signing in. */
 let session;
 /** @type {Page | null} The page that is displayed for the current URL, or null until one has been rendered. */
 let displayedPage = null;
-/** @type {string | null} The leader's ID, which is empty if there is none, or null before the first poll. */
-let leader = null;
+/** @type {any} The peer's latest verdict on the cluster, or null before the first one. */
+let health = null;
+// The value of `performance.now()` at which the displayed data was current, and whether it was old on arrival.
+let currentAt = 0;
+let wasStale = false;
 let dataTimestamp = 0;
 let latestRenderId = 0;
 let timer = 0;
@@ -145,11 +147,11 @@ let namespacesTotal = 0;
 let isDisconnected = false;
 // The state that the current view preserves across refreshes.
 let viewState = {};
-let otherPeers = [];
 const main = h("main", { id: "main", tabindex: -1 });
 const toasts = h("div", { class: "toasts", role: "status" });
 const outage = h("div", { role: "alert" });
 const stale = h("div", { role: "alert" });
+const age = h("div", { role: "alert" });
 const footer = h("div", {});
 const nav = h("nav", { class: "nav", "aria-label": "Views" });
 const pins = h("div", {});
@@ -219,6 +221,20 @@ const updateLiveIndicator = () => {
   }
 };
 
+// State the age of the displayed data if this peer may be behind the cluster.
+function updateAgeNote() {
+  const age_ms = performance.now() - currentAt;
+  const isStale = displayedPage && (wasStale || health?.behind_ms >= STALE_MS) && age_ms >= STALE_MS;
+
+  // A screen reader announces the note, but not each change of the age.
+  const text = h(
+    "span",
+    { "aria-live": "off" },
+    `This peer cannot confirm that it is current. The data shown may be up to ${formatDuration(age_ms)} old.`,
+  );
+  patchChildren(age, isStale && h("div", { class: "notice" }, stateIcon("late"), text));
+}
+
 // Render the navigation links, with the current view highlighted and the alert and namespace counts.
 const renderNav = (view) =>
   patchChildren(
@@ -266,6 +282,9 @@ function renderView(page, currentRoute) {
   main.removeAttribute("aria-busy");
   displayedPage = page;
   dataTimestamp = (dataAt ?? Date.now()) - staleness.lag_ms;
+  currentAt = performance.now() - staleness.lag_ms;
+  wasStale = staleness.lag_ms >= STALE_MS;
+  updateAgeNote();
   updateLiveIndicator();
   renderPins();
 
@@ -281,6 +300,7 @@ function resetView() {
   viewState = {};
   resetDeferred();
   stale.replaceChildren();
+  updateAgeNote();
 }
 
 // Replace the previous view with a message and a button that stops the loading.
@@ -331,11 +351,11 @@ async function refresh({ force = false } = {}) {
       for (const note of truncationNotes) page.nodes?.push(h("p", { class: "notice" }, note));
       failures = 0;
       refreshInterval_s = page.refreshInterval_s ?? DEFAULT_REFRESH_S;
-      backoffFactor = page.waitedForCharts ? 1 : REFRESH_BACKOFF_FACTOR;
+      // During an outage, a view is slow because it waits for the leader.
+      backoffFactor = page.hasWaited || health?.outage ? 1 : REFRESH_BACKOFF_FACTOR;
 
       renderView(page, currentRoute);
-      const age = `This peer cannot confirm that it is current. The data shown may be up to ${formatDuration(staleness.lag_ms)} old.`;
-      patchChildren(stale, staleness.lag_ms >= STALE_MS && h("div", { class: "notice" }, stateIcon("late"), age));
+      stale.replaceChildren();
     } catch (error) {
       if (renderId !== latestRenderId) return;
       if (error instanceof InvalidSelection)
@@ -348,7 +368,6 @@ async function refresh({ force = false } = {}) {
     }
   }
 
-  if (!document.hidden) updateFooter();
   const elapsed_s = (performance.now() - startedAt) / 1000;
   const wait_s = chooseWait_s(refreshInterval_s, elapsed_s, backoffFactor);
   if (refreshInterval_s) timer = setTimeout(refresh, wait_s * 1000);
@@ -397,16 +416,11 @@ function showError(error, currentRoute) {
   );
 }
 
-function describeMissingLeader(members) {
-  const voters = members.filter(({ voter }) => voter).length;
-  const quorum = Math.floor(voters / 2) + 1;
-  const outage = `writes and deliveries are stopped until a quorum (${quorum} of ${voters} voters) is reachable`;
-  return `No leader that this peer can reach. If the other peers have none either, ${outage}.`;
-}
-
 // Report that this peer is unreachable, with links to the current view on the other peers.
 function describeDisconnection() {
   const urlOnPeer = (address) => `${location.protocol}//${address}/${location.hash}`;
+  const peers = Object.values(health?.peers ?? {});
+  const otherPeers = peers.filter(({ id, serviceAddress }) => id !== session.peer && serviceAddress);
   const links = otherPeers.map(({ id, serviceAddress }) => [
     " ",
     h(
@@ -436,35 +450,29 @@ function showOutage(problem) {
   disableActions(isDisconnected ? "This peer is not responding" : "Changes are disabled while there is no leader");
 }
 
-// Poll the cluster, and show a banner above the view while this peer is unreachable or there is no leader.
+// Poll the verdict on the cluster, and refresh the view when it changes.
 async function pollHealth() {
-  const previousLeader = leader;
+  const previous = health;
   const wasDisconnected = isDisconnected;
-
-  // This is null if the cluster is healthy, and stays undefined if the poll shows nothing about its health.
-  let problem;
   try {
-    const info = document.hidden ? null : await call("Admin/GetClusterInfo", {}, HEALTH_TIMEOUT_MS);
-    if (info) {
+    if (!document.hidden) {
+      health = await fetchHealth();
       isDisconnected = false;
-      leader = info.leaderId;
-      otherPeers = info.members.filter(({ id, serviceAddress }) => id !== session.peer && serviceAddress);
-      problem = leader ? null : describeMissingLeader(info.members);
     }
   } catch (error) {
-    if (error instanceof UnreachableError) {
-      isDisconnected = true;
-      leader = "";
-      problem = describeDisconnection();
-    }
+    if (error instanceof UnreachableError) isDisconnected = true;
   }
 
   // A problem is rendered only when it starts, so that a screen reader announces it once.
-  const hasChanged = previousLeader !== leader || wasDisconnected !== isDisconnected;
-  if (problem === null || (problem !== undefined && hasChanged)) showOutage(problem);
-  if (wasDisconnected !== isDisconnected) updateLiveIndicator();
-  if (previousLeader !== null && hasChanged) refresh();
+  if (wasDisconnected !== isDisconnected || previous?.outage !== health?.outage) {
+    showOutage(isDisconnected ? describeDisconnection() : health?.outage && `${capitalize(health.outage)}.`);
+    updateLiveIndicator();
+  }
+  updateFooter();
 
+  const keys = ["summary", "outage", "leader", "is_healthy"];
+  const hasChanged = previous && keys.some((key) => previous[key] !== health[key]);
+  if (hasChanged || wasDisconnected !== isDisconnected) refresh();
   setTimeout(pollHealth, HEALTH_POLL_MS);
 }
 
@@ -476,29 +484,19 @@ function userInfo() {
 }
 
 // Show the leader, the number of reachable peers and the current user at the bottom of the sidebar.
-async function updateFooter() {
-  try {
-    const { info, peers, unreachable } = await fetchClusterStatus(true);
-    patchChildren(
-      footer,
-      h(
-        "div",
-        {},
-        h("b", {}, info.leaderId ? `${peers.length - unreachable.length} of ${peers.length} peers` : "No leader"),
-        info.leaderId ? `, leader ${info.leaderId}` : ` (${peers.length} peers)`,
-      ),
-      h("div", {}, `Served by ${session.peer}, z4 ${session.version}`),
-      userInfo(),
-    );
-  } catch (error) {
-    patchChildren(
-      footer,
-      error instanceof ApiError
-        ? h("div", {}, `Served by ${session.peer}, z4 ${session.version}`)
-        : h("div", { class: "bad" }, "This peer is not responding"),
-      userInfo(),
-    );
-  }
+function updateFooter() {
+  const peers = Object.values(health?.peers ?? {});
+  const reachable = peers.filter(({ is_unreachable }) => !is_unreachable);
+  const cluster = health?.leader
+    ? [h("b", {}, `${reachable.length} of ${peers.length} peers`), `, leader ${health.leader}`]
+    : [h("b", {}, "No leader"), ` (${peers.length} peers)`];
+
+  patchChildren(
+    footer,
+    isDisconnected ? h("div", { class: "bad" }, "This peer is not responding") : health && h("div", {}, cluster),
+    h("div", {}, `Served by ${session.peer}, z4 ${session.version}`),
+    userInfo(),
+  );
 }
 
 const UNREVOKED =
@@ -663,7 +661,7 @@ function renderLayout() {
         ),
       ),
     ),
-    h("div", { class: "page" }, outage, stale, main),
+    h("div", { class: "page" }, outage, stale, age, main),
     toasts,
   );
 }
@@ -713,6 +711,7 @@ function onSignedIn(newSession) {
   main.replaceChildren();
   refresh({ force: true });
   pollHealth();
+  setInterval(updateAgeNote, 1000);
 }
 
 renderLayout();

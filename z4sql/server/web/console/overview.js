@@ -330,8 +330,7 @@ export async function overviewView(_route, context) {
     alerts: data.alerts.length,
     namespaces: data.namespaces_total,
     refreshInterval_s: isCounting(data) ? 1 : 5,
-    // The response was slow because the peer waited for the charts, so do not reduce the refresh rate.
-    waitedForCharts: isCounting(data),
+    hasWaited: isCounting(data),
     at,
     nodes: [
       alertsPanel(data, context),

@@ -2,10 +2,10 @@
 
 from hypothesis import strategies as st
 
-from z4sql.proto.fields import Extra
+from z4sql.proto.fields import MAX_RESULT_BYTES, Extra
 from z4sql.tasks.formats.events import MAX_EVENTS, EventKind, append_event
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US
-from z4sql.tasks.formats.record import NONE, Record, State, metadata_json, new_record
+from z4sql.tasks.formats.record import MAX_SMALL_RESULT_BYTES, NONE, Record, State, metadata_json, new_record
 
 TIMESTAMPS = st.one_of(
     st.integers(0, MAX_DELIVER_AT_US), st.sampled_from([0, 1, 999_999, 1_000_000, 1_700_000_000_000_000])
@@ -21,9 +21,10 @@ _EXTRAS: list[dict[int, bytes]] = [
     {Extra.PRIORITY: b"\1", Extra.GROUP: "grün".encode()},
     {Extra.LIMIT_KEY: b"k" * 255},
     {Extra.UNIQUE_KEY: b"u", Extra.GROUP: b"g"},
-    {Extra.RESULT: b"\xff" * 4096},
     {Extra.PROGRESS: "schön".encode()},
 ]
+_RESULT_SIZES = [0, 0, 0, 1, MAX_SMALL_RESULT_BYTES, MAX_SMALL_RESULT_BYTES + 1, MAX_RESULT_BYTES]
+_RESULTS = st.sampled_from(_RESULT_SIZES).map(lambda size: b"\xff" * size)
 _PAYLOADS = st.binary(max_size=40) | st.integers(100, 20_000).map(bytes)
 
 
@@ -46,6 +47,8 @@ def records(draw: st.DrawFn, *states: State) -> tuple[bytes, bytes]:
     record.expire_at_us = draw(_MAYBE)
     record.origin_us = draw(_MAYBE)
     record.extras = dict(draw(st.sampled_from(_EXTRAS)))
+    if result := draw(_RESULTS):
+        record.result = result
     record.metadata = metadata_json(draw(st.dictionaries(_TEXTS, _TEXTS | _LONG, max_size=4)))
     payload = draw(_PAYLOADS)
     record.set_payload(payload)

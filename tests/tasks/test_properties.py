@@ -208,7 +208,10 @@ def _check(
         page = reader.page(name, 0, MAX_DELIVER_AT_US + 1, limit=1000)
         assert page.after is None
         assert [task.id for task in page.tasks] == sorted(task.id for task in page.tasks)
-        stored |= {(name, task.id): (task.metadata, task.payload, task.request_id) for task in page.tasks}
+        stored |= {
+            (name, task.id): (task.metadata, task.payload, task.record.request_id.decode())
+            for task in page.tasks
+        }
     assert stored == {
         key: (task.metadata, task.payload, task.request_id) for key, task in model.tasks.items()
     }

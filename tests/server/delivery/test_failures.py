@@ -8,6 +8,7 @@ import pytest
 from tests.server.delivery.attempts import LEASE_S, Stream, fail, play, read
 from tests.server.delivery.world import DeliveryWorld
 from z4sql.proto.fields import MAX_LOG_BYTES, MAX_TRACEBACK_BYTES, Extra
+from z4sql.server.rpc.messages import task_message
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import Record
 from z4sql.tasks.tables.namespaces import SettingsChange
@@ -31,7 +32,7 @@ def test_first_and_two_most_recent_distinct_failures_are_retained(tmp_path: Path
             ("b 1", "trace 1", "log 1", 2, 2),
             ("d 5", "trace 5", "log 5", 6, 2),
         ]
-        assert (task.last_error, task.traceback) == ("d 6", "trace 6")
+        assert (task.last_error, task_message(task).traceback) == ("d 6", "trace 6")
         assert task.error_fingerprint == task.failures[2].fingerprint
         assert all(one.worker == "worker" and one.first_at_us < one.last_at_us for one in task.failures)
         update = TaskChange(task.task_key, ChangeKind.UPDATE, payload=b"new")

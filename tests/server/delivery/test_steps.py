@@ -130,7 +130,7 @@ def test_steps_are_bounded_count_toward_quotas_and_can_be_discarded(tmp_path: Pa
             await world.change("n", delivery.task_id, ChangeKind.CANCEL)
             await world.execute_command(world.commands.change_task(change))
             assert len(read(world, delivery).steps) == count
-        assert (count_bytes(), read(world, delivery).last_step) == (before, "")
+        assert (count_bytes(), task_message(read(world, delivery)).last_step) == (before, "")
 
     play(tmp_path, scenario)
 

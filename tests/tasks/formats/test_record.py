@@ -73,9 +73,9 @@ def test_record_round_trips_for_any_payload_size(size: int) -> None:
     )
     assert inline_payload(record, read_header(record)) == (None if size > 4096 else payload)
     assert len(record) < 4096 + 200
-    task = Task.from_record(TASK_KEY, record, payload)
+    task = Task(TASK_KEY, record, payload)
     assert (task.namespace, task.deliver_at_us, task.created_at_us) == ("n", 7, 5)
-    assert (task.metadata, task.payload, task.request_id) == ({"a": "é"}, payload, "r1")
+    assert (task.metadata, task.payload, task.record.request_id) == ({"a": "é"}, payload, b"r1")
     assert (task.state, task.attempts, task.next_attempt_at_us) == (State.SCHEDULED, 0, 7)
     assert (task.lease_owner, task.last_error) == ("", "")
     assert task.lease_until_us is task.finished_at_us is task.last_attempt_at_us is None
@@ -89,9 +89,9 @@ def test_every_part_of_an_attempted_and_moved_task_is_read() -> None:
     assert len(header) == HEADER_BYTES
     record = header + b"{}" + b"owner" + b"error!" + b"req"
     record += (-8).to_bytes(8, "little", signed=True) + events + b"load"
-    task = Task.from_record(TASK_KEY, record, b"load")
+    task = Task(TASK_KEY, record, b"load")
     assert (task.lease_owner, task.last_error) == ("owner", "error!")
-    assert (task.request_id, inline_payload(record, read_header(record))) == ("req", b"load")
+    assert (task.record.request_id, inline_payload(record, read_header(record))) == (b"req", b"load")
     assert (task.attempts, task.lease_until_us, task.last_attempt_at_us) == (3, 30, 20)
     assert task.next_attempt_at_us is None
     assert (task.lease_token, task.expire_at_us) == (77, 90)

@@ -14,6 +14,7 @@ from raftcore.storage.kv import Batch, Store
 from tests.tasks.audit import audit
 from tests.tasks.clock_offset import OFFSET_US
 from tests.tasks.task_log import START_US, TaskLog, opened
+from z4sql.server.rpc.messages import task_message
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
@@ -108,7 +109,7 @@ def test_progress_and_large_result_are_stored_and_pass_the_audit(bench: Bench, p
     for outcome in (SettleOutcome.DONE, SettleOutcome.REPEATED):
         assert bench.settle(task_id, token, SettleKind.ACK, result=result) is outcome
     task = bench.get(task_id)
-    assert (task.payload, task.progress, task.result) == (payload, "half", result)
+    assert (task.payload, task_message(task).progress, task.record.result) == (payload, "half", result)
 
 
 class TestLeases:

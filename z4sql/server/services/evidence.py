@@ -19,7 +19,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import Extra
 from z4sql.server.diagnostics.evidence import Evidence, OpenLease, SameCause
 from z4sql.server.rpc.errors import CallError
-from z4sql.server.rpc.messages import task_message
 from z4sql.server.services.read_tasks import read_task
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.failures import read_failures
@@ -81,7 +80,7 @@ class EvidenceReader:
             found = read_task(self.reader, request, self._wall_us, self._grant.allows)
         except CallError, InvalidTask:
             return None
-        return Task._from_message(task_message(found))
+        return Task._from_message(found)
 
     def collect(self, task: Task) -> Evidence:
         """Return the evidence about a task."""

@@ -100,17 +100,19 @@ class ClockSteps:
         converted_us = monotonic_times_us + offsets[earlier_steps]
         return np.where(monotonic_times_us == NONE, monotonic_times_us, converted_us)
 
-    def convert_header(self, header: Header) -> None:
-        """Convert the monotonic timestamps in a record header to wall-clock time, in place."""
+    def read_times(self, stored: Header) -> Header:
+        """Return a header that has the timestamps of `stored` in wall-clock time. Do not modify it."""
         if not self._starts_us:
-            return
+            return stored
 
+        header = Header.from_buffer_copy(stored)
         header.created_at_us = self.to_wall_clock(header.created_at_us)
         if not header.flags & FLAG_BY_CLOCK:
             header.next_attempt_at_us = self.to_wall_clock(header.next_attempt_at_us)
         header.lease_until_us = self.to_wall_clock(header.lease_until_us)
         header.finished_at_us = self.to_wall_clock(header.finished_at_us)
         header.last_attempt_at_us = self.to_wall_clock(header.last_attempt_at_us)
+        return header
 
     def encode(self) -> bytes:
         return b"".join(map(_STEP.pack, self._starts_us, self._offsets, strict=True))

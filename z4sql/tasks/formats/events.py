@@ -13,10 +13,9 @@ The detail of a requested change can be followed by its user and its reason, eac
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from z4sql.proto.failures import ERROR_KINDS, REASON_KINDS, ReasonKind, classify
 
@@ -64,8 +63,7 @@ EVENT_NAMES: Final = tuple(kind.name.lower() for kind in EventKind)
 CREATOR_FIELDS: Final = ("schedule", "created_by", "producer_host", "producer_process", "producer_release")
 
 
-@dataclass(slots=True, frozen=True)
-class TaskEvent:
+class TaskEvent(NamedTuple):
     """One event in the history of a task.
 
     ``at_us`` is the time of the event, in microseconds since the epoch (UTC). ``attempt`` is the number of

@@ -16,7 +16,8 @@ import pyarrow as pa
 
 from z4sql.mysql import cancellation
 from z4sql.mysql.engine.engine import Engine, RunningQuery
-from z4sql.mysql.engine.interface import Sources, StreamedTable
+from z4sql.mysql.engine.interface import Parameters, Sources, StreamedTable, shorten_sources
+from z4sql.mysql.engine.short_tables import ShortTable
 from z4sql.mysql.errors import Interrupted
 from z4sql.mysql.lowering.functions.deferred_values import deferred_source
 from z4sql.mysql.lowering.functions.python_code import PythonCode
@@ -30,8 +31,8 @@ _current = threading.local()
 class LocalEngine(Engine):
     """An `Engine` that is also a `QueryEngine`, because its queries can be canceled."""
 
-    def run(self, sql: str, sources: Sources) -> LocalQuery:
-        return LocalQuery(self._cursor(), sql, sources, self._memory_limit_mb)
+    def run(self, sql: str, sources: Sources, parameters: Parameters | None = None) -> LocalQuery:
+        return LocalQuery(self, sql, sources, parameters or {})
 
     def _create_function(self, code: PythonCode, name: str, *, volatile: bool) -> None:
         if code.call is sleep:
@@ -70,8 +71,8 @@ class LocalQuery(RunningQuery):
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         self._sources = {
-            name: source if isinstance(source, pa.Table) else _ObservedTable(source, self)
-            for name, source in self._sources.items()
+            name: source if isinstance(source, pa.Table | ShortTable) else _ObservedTable(source, self)
+            for name, source in shorten_sources(self._sources).items()
         }
         if read_values := deferred_source.get(None):
             deferred_source.set(self.record_source_error()(read_values))

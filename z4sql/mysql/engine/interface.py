@@ -1,9 +1,11 @@
 """The interface through which the executor runs lowered SQL, wherever DuckDB runs."""
 
 from collections.abc import Iterator, Mapping
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import pyarrow as pa
+
+from z4sql.mysql.engine.short_tables import ShortTable
 
 
 class StreamedTable(Protocol):
@@ -16,8 +18,27 @@ class StreamedTable(Protocol):
         """Start a scan. Each batch must have exactly the types of `schema`."""
 
 
-Sources = Mapping[str, pa.Table | StreamedTable]
-"""The tables of a query, by the names that its SQL uses."""
+@runtime_checkable
+class Shortenable(Protocol):
+    """A `StreamedTable` that is its query's only table, and may have few rows."""
+
+    def read_if_short(self) -> ShortTable | None:
+        """Return all rows that the query needs, or None if the engine must request batches."""
+
+
+Sources = Mapping[str, pa.Table | StreamedTable | ShortTable]
+"""The tables of a query, by the names that its SQL uses. A `ShortTable` must be the only one."""
+Parameters = Mapping[str, str]
+"""The value of each parameter that occurs in a query's SQL, by name."""
+
+
+def shorten_sources(sources: Sources) -> Sources:
+    """Return ``sources`` with a `ShortTable` in place of a table that allows it. This reads the table."""
+    shortened = dict(sources)
+    for name, source in sources.items():
+        if isinstance(source, Shortenable):
+            shortened[name] = source.read_if_short() or source
+    return shortened
 
 
 class EngineQuery(Protocol):
@@ -40,5 +61,5 @@ class EngineQuery(Protocol):
 class QueryEngine(Protocol):
     """Runs lowered queries."""
 
-    def run(self, sql: str, sources: Sources) -> EngineQuery:
+    def run(self, sql: str, sources: Sources, parameters: Parameters | None = None) -> EngineQuery:
         """Prepare a query without blocking. The arguments are those of `engine.Engine.run`."""

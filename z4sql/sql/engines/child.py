@@ -21,6 +21,7 @@ import pyarrow as pa
 from raftcore import require
 from z4sql.mysql.engine.engine import Engine
 from z4sql.mysql.engine.interface import StreamedTable
+from z4sql.mysql.engine.short_tables import ShortTable
 from z4sql.mysql.errors import LimitExceeded, SqlError
 from z4sql.mysql.lowering.functions.deferred_values import deferred_source
 from z4sql.mysql.result import split_batch
@@ -142,14 +143,15 @@ class _Query:
 
     def run(self, engine: Engine) -> tuple[NewWarnings, Failure | None]:
         """Send the query's result, and return its remaining warnings and its error."""
-        sources: dict[str, pa.Table | StreamedTable] = {}
+        sources: dict[str, pa.Table | StreamedTable | ShortTable] = dict(self._start.short_tables)
         for name in self._start.tables:
             _, sources[name] = self._channel.receive()
         for name, schema in self._start.streams.items():
             sources[name] = _RemoteTable(self, name, schema)
 
         # The tables and settings of a query belong to its cursor, so closing it hides them from later ones.
-        running = engine.run(self._start.sql, sources)
+        # A cursor that is retained for its plan has no table, and runs only the same statement again.
+        running = engine.run(self._start.sql, sources, self._start.parameters)
         token = deferred_source.set(self._read_deferred)
         failure = None
         try:

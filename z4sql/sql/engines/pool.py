@@ -13,7 +13,8 @@ import pyarrow as pa
 import structlog
 
 from raftcore import JobGuard
-from z4sql.mysql.engine.interface import Sources
+from z4sql.mysql.engine.interface import Parameters, Sources, StreamedTable, shorten_sources
+from z4sql.mysql.engine.short_tables import ShortTable
 from z4sql.mysql.errors import Interrupted, SqlError
 from z4sql.mysql.lowering.functions.deferred_values import deferred_source
 from z4sql.mysql.memory import out_of_memory
@@ -107,9 +108,9 @@ class EnginePool:
         self._monitor = threading.Thread(target=self._run_monitor, name="engine monitor", daemon=True)
         self._monitor.start()
 
-    def run(self, sql: str, sources: Sources) -> RemoteQuery:
+    def run(self, sql: str, sources: Sources, parameters: Parameters | None = None) -> RemoteQuery:
         """Prepare a query, which gets its process when its batches are first read."""
-        return RemoteQuery(self, sql, sources)
+        return RemoteQuery(self, sql, sources, parameters or {})
 
     def close(self) -> None:
         """Interrupt all queries, and wait until every process has exited."""
@@ -263,11 +264,12 @@ class RemoteQuery:
         stop_reason: The error with which the pool has stopped the query, if it has.
     """
 
-    def __init__(self, pool: EnginePool, sql: str, sources: Sources) -> None:
+    def __init__(self, pool: EnginePool, sql: str, sources: Sources, parameters: Parameters) -> None:
         self._pool = pool
         self._sql = sql
-        self._tables = {name: source for name, source in sources.items() if isinstance(source, pa.Table)}
-        self._streams = {name: source for name, source in sources.items() if name not in self._tables}
+        self._sources = sources
+        self._parameters = dict(parameters)
+        self._streams: dict[str, StreamedTable] = {}
         self._scans: dict[int, Iterator[pa.RecordBatch]] = {}
         self.stop_reason: SqlError | None = None
 
@@ -303,10 +305,7 @@ class RemoteQuery:
     def _converse(self, channel: Channel) -> Iterator[pa.RecordBatch]:
         """Send the query, and then handle the messages of the engine process until `End`."""
         warnings = current_warnings() or Warnings()
-        schemas = {name: replace_views(stream.schema) for name, stream in self._streams.items()}
-        channel.send(Start(self._sql, list(self._tables), schemas, warnings))
-        for table in self._tables.values():
-            channel.send(Rows(), table)
+        self._send_query(channel, warnings)
 
         while True:
             message, rows = channel.receive(self._on_result_size)
@@ -326,6 +325,22 @@ class RemoteQuery:
                     if failure is not None:
                         raise SqlError(failure.message, code=failure.code, state=failure.state)
                     return
+
+    def _send_query(self, channel: Channel, warnings: Warnings) -> None:
+        short_tables: dict[str, ShortTable] = {}
+        tables: dict[str, pa.Table] = {}
+        for name, source in shorten_sources(self._sources).items():
+            if isinstance(source, ShortTable):
+                short_tables[name] = source
+            elif isinstance(source, pa.Table):
+                tables[name] = source
+            else:
+                self._streams[name] = source
+
+        schemas = {name: replace_views(stream.schema) for name, stream in self._streams.items()}
+        channel.send(Start(self._sql, self._parameters, short_tables, list(tables), schemas, warnings))
+        for table in tables.values():
+            channel.send(Rows(), table)
 
     def _on_result_size(self, size_bytes: int) -> None:
         self._pool.reserve_batch(self, size_bytes)

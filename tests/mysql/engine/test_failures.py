@@ -10,7 +10,7 @@ import pytest
 from raftcore.storage.kv import Store
 from z4sql.mysql.engine.engine import Engine
 from z4sql.mysql.errors import LimitExceeded, SqlError
-from z4sql.sql.executor.query_run import ScannedRelation
+from z4sql.sql.executor.scanned_relations import ScannedRelation
 from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.sources.store_scan import TaskSource
 

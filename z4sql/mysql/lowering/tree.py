@@ -224,6 +224,17 @@ class Constant(Node):
                 return f"(date '{self.value.isoformat()}')"
 
 
+@dataclass(slots=True, unsafe_hash=True, repr=False)
+class Parameter(Node):
+    """A string that each run supplies. Its value is hidden, so that the SQL suits every value."""
+
+    name: str
+    is_ascii: bool
+
+    def _render(self) -> str:
+        return f"${self.name}::varchar"
+
+
 def _format_int(value: int) -> str:
     # Without a cast, DuckDB treats a small literal as a 32-bit integer, and arithmetic on it overflows.
     if -MAX_INT64 - 1 <= value <= MAX_INT64:

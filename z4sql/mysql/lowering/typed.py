@@ -27,6 +27,7 @@ from z4sql.mysql.lowering.tree import (
     Column,
     Constant,
     Node,
+    Parameter,
     Value,
     call,
     clause,
@@ -138,6 +139,14 @@ def constant_text(value: Typed) -> str | None:
     if value.kind is not Kind.STRING:
         return None
     return value.constant if isinstance(value.constant, str) else None
+
+
+def is_ascii_constant(value: Typed) -> bool:
+    """Return whether ``value`` is a string constant or a parameter that has only ASCII characters."""
+    if isinstance(value.node, Parameter):
+        return value.node.is_ascii
+    text = constant_text(value)
+    return text is not None and text.isascii()
 
 
 # Type conversions. MySQL manual: Type Conversion in Expression Evaluation.

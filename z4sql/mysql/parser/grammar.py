@@ -35,7 +35,7 @@ from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.mysql.errors import InvalidTemporal, ReadOnly, SqlError, UnknownFunction, mysql_error, unsupported
 from z4sql.mysql.errors.codes import ErrorCode
-from z4sql.mysql.parser.nodes import HAS_PLUS_SIGN, HEADERS, SOURCE_SPAN
+from z4sql.mysql.parser.nodes import HAS_PLUS_SIGN, HEADERS, LITERAL_START, MAX_CACHED_CHARACTERS, SOURCE_SPAN
 from z4sql.mysql.parser.tokens import CONCAT, NO_MODES, Statement, read_statement, syntax_error
 from z4sql.mysql.values.date_parsing import read_time
 from z4sql.mysql.values.signatures import SIGNATURES, Signature
@@ -1057,11 +1057,14 @@ class MySQL(mysql.MySQL):
 
         def _string(self) -> _Node:
             """Parse a string literal, concatenating any adjacent string literals."""
-            text = self._curr.text
+            first = self._curr
+            text = first.text
             self._advance()
             while self._match(T.STRING):
                 text += self._prev.text
-            return exp.Literal.string(text)
+
+            literal = exp.Literal.string(text)
+            return _locate(literal, first) if self._prev is first else literal
 
         def _constant(self) -> _Node:
             """Parse a number, a hexadecimal or bit literal, NULL, TRUE, FALSE or a placeholder."""
@@ -1073,7 +1076,7 @@ class MySQL(mysql.MySQL):
                 case T.NUMBER:
                     if text.startswith("."):
                         text = f"0{text}"
-                    return exp.Literal.number(text)
+                    return _locate(exp.Literal.number(text), self._prev)
                 case T.HEX_STRING:
                     return exp.HexString(this=text)
                 case T.BIT_STRING:
@@ -1240,7 +1243,7 @@ class MySQL(mysql.MySQL):
             if not is_valid:
                 type_name = _TEMPORAL_DISPLAY_NAMES[keyword]
                 self._defer_error(InvalidTemporal(f"Incorrect {type_name} value: '{text}'"))
-            return exp.Cast(this=exp.Literal.string(text), to=data_type)
+            return exp.Cast(this=_locate(exp.Literal.string(text), self._prev), to=data_type)
 
         def _interval(self) -> _Node:
             """Parse an interval such as ``INTERVAL 1 DAY``, or a call of the ``INTERVAL(a, b)`` function.
@@ -1903,6 +1906,13 @@ def _decoding_error(introducer: str, undecoded: bytes) -> SqlError:
     character_set = "utf8mb3" if introducer == "_utf8" else introducer.removeprefix("_")
     message = f"Invalid {character_set} character string: '{excerpt}'"
     return SqlError(message, code=ErrorCode.INVALID_CHARACTER_STRING)
+
+
+def _locate(literal: _Node, token: Token) -> _Node:
+    """Record where ``literal`` is in the text, so that the statement cache can replace its value."""
+    if token.start < MAX_CACHED_CHARACTERS:
+        literal.meta[LITERAL_START] = token.start
+    return literal
 
 
 def _data_type(kind: exp.DType) -> exp.DataType:

@@ -15,6 +15,10 @@ The range covers the WHERE condition of a SELECT, the ON condition of a join, or
 index hints. For a SELECT without WHERE, it is the empty range at which the clause would be inserted. For
 ``TABLE name``, it covers both words.
 """
+LITERAL_START: Final = "literal_start"
+"""The ``meta`` key for the offset in the statement text of the one token from which a literal was parsed."""
+MAX_CACHED_CHARACTERS: Final = 8 << 10
+"""The length of the longest statement that is cached. Later literals have no `LITERAL_START`."""
 HAS_PLUS_SIGN: Final = "plus"
 """The ``meta`` key that marks the operand of a unary plus sign, which has no node."""
 IMPLIED: Final = "implied"

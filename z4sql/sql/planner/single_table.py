@@ -95,9 +95,10 @@ class SingleTableQuery:
 
         if not self._sort_keys:
             # Without ORDER BY, any rows satisfy a LIMIT, so read those first that are quickest to find.
-            can_stop_early = scan.exact and self._limit is not None
-            ranges = _put_recent_ranges_first(scan) if can_stop_early else scan.ranges
-            scan = replace(scan, ranges=ranges, batch_rows=self._first_batch_rows)
+            scan = replace(scan, batch_rows=self._first_batch_rows)
+            if scan.exact and self._limit is not None:
+                needed_rows = self._limit + self._offset
+                scan = replace(scan, ranges=_put_recent_ranges_first(scan), needed_rows=needed_rows)
         elif scan.exact:
             # ORDER BY attempts DESC LIMIT n: the scan can select the top rows, since none is filtered later.
             scan = replace(scan, first=self._top_n)

@@ -1,7 +1,8 @@
 """Runs the checks of a release on the current commit. This is `make release-check`.
 
 Each step has a log and a journal in ``build/release-check/COMMIT/``. A step that has passed or failed never
-runs again on that commit, so repeating the command resumes an interrupted run.
+runs again on that commit, so repeating the command resumes an interrupted run. A long check is repeated only
+if its subject has changed since the previous release.
 """
 
 import argparse
@@ -15,6 +16,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
+
+from tests.git_history import COMMITS
 
 _PROBE_TIMEOUT_S = 60
 _STARTED = "started"
@@ -38,12 +41,38 @@ class Need:
 
 
 @dataclass(frozen=True)
+class Subject:
+    """A folder of tests, and the code and the pinned libraries on which its long checks depend."""
+
+    tests: str
+    paths: tuple[str, ...]
+    libraries: tuple[str, ...]
+
+    def has_changed(self, commit: str) -> bool:
+        """Return False only if Git confirms that the subject is the same as in `commit`."""
+        pins = f"^({'|'.join(self.libraries)})=="
+        comparisons = (
+            ["--", self.tests, ".python-version", *self.paths],
+            ["-G", pins, "--", "constraints.txt"],
+        )
+        for arguments in comparisons:
+            done = subprocess.run(["git", "diff", "--name-only", commit, *arguments], capture_output=True)
+            if done.returncode != 0 or done.stdout:
+                return True
+        return False
+
+
+@dataclass(frozen=True)
 class Step:
-    """A shell command that must succeed. It is skipped if one of its `needs` is unavailable."""
+    """A shell command that must succeed.
+
+    It is skipped if one of its `needs` is unavailable, and omitted if it has a `subject` that is unchanged.
+    """
 
     name: str
     command: str
     needs: tuple[Need, ...] = ()
+    subject: Subject | None = None
 
 
 _PYTHON = shlex.quote(sys.executable)
@@ -57,25 +86,42 @@ _OSV = Need("the vulnerability database OSV", f"{_PYTHON} -c {shlex.quote(_QUERY
 _HELM = Need("Helm", 'make .tools && PATH=".tools:$PATH" helm version')
 _ENGINE = Need("a container engine", '"${CONTAINER_ENGINE:-docker}" info')
 
+_RAFT = Subject("tests/raftcore", ("raftcore", "h2rpc"), ("rocksdict", "ngh2", "grpcio"))
+_PEERS = Subject(
+    "tests/simulation",
+    (*_RAFT.paths, "z4sql/server/cluster", "z4sql/server/peer.py", "z4sql/cli/cluster"),
+    _RAFT.libraries,
+)
+SUBJECTS = (
+    Subject("tests/h2rpc", ("h2rpc",), ("ngh2", "httptools", "grpcio")),
+    _RAFT,
+    _PEERS,
+    Subject("tests/tasks", ("z4sql/tasks", "z4sql/proto", "raftcore/storage"), ("rocksdict", "cronsim")),
+    Subject("tests/mysql", ("z4sql/mysql",), ("duckdb", "sqlglot", "mysql-mimic")),
+    Subject("tests/sql", ("z4sql/sql", "z4sql/mysql", "z4sql/tasks"), ("duckdb", "sqlglot", "pyarrow")),
+)
+"""The folders whose scenarios and further seeds run only after a change. Those of the others always run."""
+_PREVIOUS_RELEASE = list(COMMITS.values())[-1]
+
 _SEED = 50_000
 """The first seed of the search before the freeze. The checks repeat the start of that search."""
-_RESUME = 'ARGS="-p tests.journal --journal=$TEST_JOURNAL"'
-"""The argument with which an interrupted step omits the tests that it has finished."""
+_RESUME = "-p tests.journal --journal=$TEST_JOURNAL"
+"""The options with which an interrupted step omits the tests that it has finished."""
 
 STEPS = (
     Step("version", "make check-version"),
     Step("chart", "make chart", (_HELM,)),
     Step("audit", "make audit", (_INDEX, _OSV)),
     Step("docs", "make docs", (_INDEX,)),
-    Step("sim", f"make sim SEED={_SEED} DURATION=3m"),
-    Step("sim-peers", f"make sim-peers SEED={_SEED} DURATION=3m"),
+    Step("sim", f"make sim SEED={_SEED} DURATION=3m", subject=_RAFT),
+    Step("sim-peers", f"make sim-peers SEED={_SEED} DURATION=3m", subject=_PEERS),
     Step("dist", "make dist", (_INDEX,)),
     Step("image", "make image", (_ENGINE, _INDEX)),
     Step("seeds", f"make test-long SEED={_SEED} DURATION=15m"),
     Step("ci", ".ci/run"),
-    Step("expensive", f"make test-expensive REQUIRE_BROWSER=1 {_RESUME}"),
-    Step("scenarios", f"make test-scenarios {_RESUME}"),
-    Step("long", f"make test-long-cases SEED={_SEED} {_RESUME}"),
+    Step("expensive", f'make test-expensive REQUIRE_BROWSER=1 ARGS="{_RESUME}"'),
+    Step("scenarios", f'make test-scenarios ARGS="{_RESUME} $IGNORE_UNCHANGED"'),
+    Step("long", f'make test-long-cases SEED={_SEED} ARGS="{_RESUME} $IGNORE_UNCHANGED"'),
 )
 """The checks, with the cheapest first."""
 
@@ -92,19 +138,25 @@ def read_commit() -> str:
     return commit
 
 
-def run_step(step: Step, directory: Path, lock: IO[str]) -> str:
+def run_step(step: Step, directory: Path, lock: IO[str], unchanged: Sequence[Subject]) -> str:
     """Run a step unless it has a result in the commit's `directory`, and return a line for the report."""
     journal = directory / f"{step.name}.journal"
     log = directory / f"{step.name}.log"
     events = journal.read_text().splitlines() if journal.exists() else []
     if events and events[-1] != _STARTED:
         return events[-1]
+    if step.subject in unchanged:
+        return "not needed, because its subject has not changed"
 
     # An interrupted attempt may already have shown a failure, so the report mentions it.
     note = f", after {len(events)} interrupted attempt(s)" if events else ""
     if missing := [need.name for need in step.needs if not need.is_available()]:
         return f"skipped{note}: needs {' and '.join(missing)}"
 
+    variables = {
+        "TEST_JOURNAL": str(directory / f"{step.name}.tests"),
+        "IGNORE_UNCHANGED": " ".join(f"--ignore={subject.tests}" for subject in unchanged),
+    }
     print(f"Running `{step.command}`, with its output in {log}", file=sys.stderr, flush=True)
     with journal.open("a", buffering=1) as records, log.open("a") as output:
         print(_STARTED, file=records)
@@ -112,7 +164,7 @@ def run_step(step: Step, directory: Path, lock: IO[str]) -> str:
         # The step inherits the lock, so that no other run starts beside it if only this process is killed.
         status = subprocess.call(
             ["sh", "-c", step.command],
-            env=os.environ | {"TEST_JOURNAL": str(directory / f"{step.name}.tests")},
+            env=os.environ | variables,
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -127,7 +179,7 @@ def run_step(step: Step, directory: Path, lock: IO[str]) -> str:
     return result
 
 
-def main(steps: Sequence[Step]) -> int:
+def main(steps: Sequence[Step], previous_release: str) -> int:
     """Run the steps that the command line selects, one at a time. Return 1 if any has failed, or else 0."""
     names = [step.name for step in steps]
     parser = argparse.ArgumentParser(description=__doc__)
@@ -146,9 +198,13 @@ def main(steps: Sequence[Step]) -> int:
 
         results = []
         print(f"Checks of commit {directory.name}", flush=True)
+        unchanged = [subject for subject in SUBJECTS if not subject.has_changed(previous_release)]
+        for subject in unchanged:
+            print(f"The long checks in {subject.tests} are omitted, because their subject has not changed")
+
         for step in steps:
             if step.name in selected:
-                result = run_step(step, directory, lock)
+                result = run_step(step, directory, lock, unchanged)
             else:
                 result = "not selected"
             results.append(result)
@@ -158,6 +214,6 @@ def main(steps: Sequence[Step]) -> int:
 
 if __name__ == "__main__":
     try:
-        sys.exit(main(STEPS))
+        sys.exit(main(STEPS, _PREVIOUS_RELEASE))
     except KeyboardInterrupt:
         sys.exit("interrupted. Repeat the command to resume")

@@ -14,21 +14,22 @@ from pathlib import Path
 import pytest
 
 from tests.git_history import ROOT
-from tests.release_check import STEPS
+from tests.release_check import STEPS, SUBJECTS
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(not shutil.which("git"), reason="needs Git")]
 
 _PROGRAM = """
 import signal, sys
-from tests.release_check import Need, Step, main
+from tests.release_check import SUBJECTS, Need, Step, main
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits an ignored SIGINT.
 
-def step(name, *needs):
-    return Step(name, f"echo {name} >> ../runs; [ ! -e ../{name}.sh ] || . ../{name}.sh", needs)
+def step(name, *needs, subject=None):
+    return Step(name, f"echo {name} >> ../runs; [ ! -e ../{name}.sh ] || . ../{name}.sh", needs, subject)
 
-sys.exit(main([step("first"), step("second"), step("third", Need("a tool", "[ ! -e ../no-tool ]"))]))
+tool = Need("a tool", "[ ! -e ../no-tool ]")
+sys.exit(main([step("first"), step("second", subject=SUBJECTS[0]), step("third", tool)], "previous"))
 """
 """Has three steps. Each records its run, and passes unless the test has written a script for it."""
 
@@ -140,6 +141,40 @@ def test_only_an_unchanged_commit_is_checked(checkout: Checkout, change: str) ->
     status, runs, output = checkout.check()
     assert (status, runs) == (1, ["first"])
     assert "passed" not in output
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "is_repeated"),
+    [
+        ("README.md", "z4", False),
+        ("constraints.txt", "django==6.1", False),
+        ("constraints.txt", "ngh2==0.4.0", True),
+        ("h2rpc/server.py", "pass", True),
+        ("tests/h2rpc/test_server.py", "pass", True),
+    ],
+)
+def test_long_check_is_repeated_only_if_its_subject_has_changed(checkout, file, text, is_repeated):
+    subprocess.run(["git", "tag", "previous"], cwd=checkout.path, env=checkout.environment, check=True)
+    (checkout.path / file).parent.mkdir(parents=True, exist_ok=True)
+    (checkout.path / file).write_text(text)
+    checkout.commit()
+    checkout.set_script("first", "echo $IGNORE_UNCHANGED > ../ignored")
+
+    status, runs, _ = checkout.check()
+
+    ignored = (checkout.path.parent / "ignored").read_text().split()
+    assert status == 0
+    assert ("second" in runs) == is_repeated
+    assert ("--ignore=tests/h2rpc" not in ignored) == is_repeated
+    assert "--ignore=tests/mysql" in ignored
+
+
+def test_guide_lists_the_subject_of_each_long_check():
+    guide = (ROOT / "docs/how-to/release-z4.md").read_text()
+    for subject in SUBJECTS:
+        (row,) = re.findall(rf"(?m)^\| `{subject.tests}`.*?\|(.*)", guide)
+        assert re.findall(r"`(.*?)`", row) == list(subject.paths)
+        assert all((ROOT / path).exists() for path in (subject.tests, *subject.paths))
 
 
 def test_every_step_has_an_existing_command() -> None:

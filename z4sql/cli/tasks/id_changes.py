@@ -18,7 +18,7 @@ from z4sql.client.bulk_changes import RemovalOrder, plan_redrive, read_selection
 from z4sql.client.connections.http_connection import run_blocking
 from z4sql.client.model import build_message
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import MAX_FURTHER_TASKS
+from z4sql.proto.fields import CHANGEABLE_STATES, MAX_FURTHER_TASKS
 from z4sql.proto.rpcs import Rpc
 
 _REMOVALS: Final = ("cancel", "remove")
@@ -109,10 +109,10 @@ def _sort(
 
     try:
         if kind in _REMOVALS:
-            ranks = _rank_for_removal(_read(options, references, ["scheduled", "leased"]))
+            ranks = _rank_for_removal(_read(options, references, CHANGEABLE_STATES["cancel"]))
         else:
             # References that are not in the plan come first (rank 0).
-            ids = plan_redrive(_read(options, references, ["dead", "canceled", "expired"]))
+            ids = plan_redrive(_read(options, references, CHANGEABLE_STATES["redrive"]))
             ranks = {task_id: rank for rank, task_id in enumerate(ids, start=1)}
     except AccessDenied:
         # Without the role `read`, only the IDs are known. They sort by the original due time.

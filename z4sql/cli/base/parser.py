@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, get_args
 
-from z4sql.cli.base.errors import USAGE, CommandError
+from z4sql.cli.base.errors import USAGE, CommandError, report
 from z4sql.client.access import DEFAULT_ENDPOINT
 from z4sql.proto.fields import MAX_REASON_BYTES, Field, TaskState
 from z4sql.times import parse_duration, parse_timestamp
@@ -177,25 +177,33 @@ def add_range_flags(
         dest="deliver_from",
         metavar="TIME",
         type=parse_time_argument,
-        help="earliest delivery time, inclusive, such as -2h (default: no limit)",
+        help="earliest deliver_at, inclusive, such as -2h. This is the time for which a task was scheduled, "
+        "not that of its next attempt or its end (default: no limit)",
     )
     parser.add_argument(
         "--to",
         dest="deliver_to",
         metavar="TIME",
         type=parse_time_argument,
-        help="latest delivery time, exclusive (default: no limit)",
+        help="latest deliver_at, exclusive (default: no limit)",
     )
     add_metadata_filter(parser)
     parser.add_argument(
         "--name", dest="task_name", metavar="NAME", help="name of the tasks to select (default: any)"
     )
-    parser.add_argument(
+    fingerprint = parser.add_mutually_exclusive_group()
+    fingerprint.add_argument(
         "--fingerprint",
-        "--group",
         dest="error_fingerprint",
         metavar="FINGERPRINT",
         help="cause of the last failure, as listed by 'z4t dead groups' (default: any)",
+    )
+    fingerprint.add_argument(
+        "--group",
+        dest="error_fingerprint",
+        metavar="FINGERPRINT",
+        type=_explain_group_flag,
+        help="another name for --fingerprint, which does not select a task's group (default: any)",
     )
     if states:
         parser.add_argument(
@@ -208,6 +216,21 @@ def add_range_flags(
             default=[],
             help=f"task states to select: {', '.join(STATES)} (default: {default_states})",
         )
+
+
+def _explain_group_flag(fingerprint: str) -> str:
+    report("--group means --fingerprint here. To select a group, use --where \"group_name = 'NAME'\"")
+    return fingerprint
+
+
+def add_where_flag(parser: argparse.ArgumentParser) -> None:
+    """Add ``--where`` to a command that selects tasks. See `z4sql.cli.tasks.conditions`."""
+    parser.add_argument(
+        "--where",
+        metavar="CONDITION",
+        help="SQL condition on the columns of all_tasks, with which NAMESPACE can be a pattern "
+        "(default: none)",
+    )
 
 
 def add_metadata_filter(parser: argparse.ArgumentParser) -> None:
@@ -244,6 +267,9 @@ def read_range_flags(options: argparse.Namespace) -> dict[str, Any]:
     """Return the arguments of `Client.list` and `Client.change_tasks` that select tasks, except states."""
     names = ("deliver_from", "deliver_to", "task_name", "error_fingerprint")
     arguments: dict[str, Any] = {name: getattr(options, name, None) for name in names}
+    if arguments["deliver_from"] and arguments["deliver_from"] == arguments["deliver_to"]:
+        raise CommandError("--from equals --to, which is exclusive, so no task can match", USAGE)
+
     arguments["metadata"] = parse_metadata_arguments(options.metadata) or "all"
     return arguments
 

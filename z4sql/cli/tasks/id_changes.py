@@ -140,23 +140,43 @@ def _rank_for_removal(tasks: Sequence[Task]) -> dict[str, int]:
 
 
 def _read(options: argparse.Namespace, references: list[Reference], states: Sequence[str]) -> list[Task]:
-    """Return the distinct tasks of `references` that are in `states`, and maybe others, in that order."""
+    """Return the distinct tasks of `references` that are in `states`, in that order."""
     ids_by_namespace = defaultdict[str, list[str]](list)
     for namespace, task_id in references:
         if is_task_id(task_id):
             ids_by_namespace[namespace].append(task_id)
 
     found: dict[Reference, Task] = {}
-
-    async def read_namespace(namespace: str, task_ids: list[str]) -> None:
-        request = build_message(pb.ListTasksRequest, namespace=namespace, states=states)
-        async for message in read_selection(partial(_call, options), request, task_ids):
-            found[namespace, message.id] = Task._from_message(message)
-
     for namespace, task_ids in ids_by_namespace.items():
         # The change of each task reports an invalid namespace.
         with suppress(InvalidArgument):
-            run_blocking(read_namespace(namespace, task_ids))
+            found |= {(namespace, task.id): task for task in read_tasks(options, namespace, task_ids, states)}
 
     distinct = dict.fromkeys(map(_normalize, references))
     return [found[reference] for reference in distinct if reference in found]
+
+
+def read_tasks(
+    options: argparse.Namespace,
+    namespace: str,
+    task_ids: Sequence[str],
+    states: Sequence[str],
+    *,
+    with_payload: bool = False,
+    allow_stale: bool = False,
+) -> Iterator[Task]:
+    """Yield those of `task_ids`, which must not be empty, that exist and are in `states`.
+
+    If the IDs are in the order of a listing, the tasks have the same order.
+    """
+    request = build_message(pb.ListTasksRequest, namespace=namespace, states=states)
+    request.with_payload = with_payload
+    request.allow_stale = allow_stale
+    messages = read_selection(partial(_call, options), request, task_ids)
+
+    async def read_next() -> pb.Task | None:
+        return await anext(messages, None)
+
+    while (message := run_blocking(read_next())) is not None:
+        if message.state in states:
+            yield Task._from_message(message)

@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Final
 
 from z4sql.cli.base.connection import get_client
 from z4sql.cli.base.consistency import add_consistency_flags, connect_for_read, read_consistency
-from z4sql.cli.base.output import LIST_TITLES, clip, print_json, print_table, task_json, task_row
+from z4sql.cli.base.output import LIST_TITLES, preview_arguments, print_json, print_table, task_json, task_row
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
     add_range_flags,
+    add_where_flag,
     parse_count_argument,
     read_namespace,
     read_range_flags,
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
 
 _LIST_LIMIT: Final = 100
 _MAX_PAGE_SIZE: Final = 500
-_MAX_ARGUMENT_COLUMNS: Final = 120
 _NAMESPACE_ARGUMENT: Final = {
     "dest": "name",
     "nargs": "?",
@@ -60,7 +60,7 @@ def add_dead_lists(commands: Commands) -> None:
         "list",
         _list_dead_tasks,
         "list dead tasks with their arguments and errors",
-        example="z4t dead list 'shop.*' --from -1d",
+        example="z4t dead list 'shop.*' --where 'finished_at >= CURDATE()'",
         about=_NAMESPACE_ARGUMENT,
     )
     _add_list_flags(parser)
@@ -72,10 +72,11 @@ def add_dead_lists(commands: Commands) -> None:
         "groups",
         _count_dead_tasks,
         "count dead tasks by the cause of their last failure",
-        example="z4t dead groups --from -1d",
+        example="z4t dead groups --where 'finished_at >= CURDATE()'",
         about=_NAMESPACE_ARGUMENT,
     )
     add_range_flags(groups, states=False)
+    add_where_flag(groups)
     add_consistency_flags(groups)
     groups.set_defaults(states=("dead",))
 
@@ -91,6 +92,7 @@ def _add_list_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--payload", action="store_true", dest="with_payload", help="include the payloads in JSON output"
     )
+    add_where_flag(parser)
     add_consistency_flags(parser)
 
 
@@ -108,6 +110,13 @@ def _read_tasks(
     """Yield the tasks that the flags select, one namespace after another."""
     selection = read_range_flags(options)
     client = connect_for_read(options)
+    if options.where is not None:
+        from z4sql.cli.tasks.conditions import read_matching
+
+        if pattern != WILDCARD:
+            check_namespace_exists(client, pattern, allow_stale=options.allow_stale)
+        yield from read_matching(options, pattern, with_payload=with_payload)
+        return
 
     names = [pattern]
     if is_pattern(pattern):
@@ -197,11 +206,6 @@ def _print_dead_tasks(tasks: Iterable[Task], pattern: str) -> int:
 
 def _format_dead_task(task: Task, now: datetime) -> dict[str, str]:
     """Return the cells of a dead task by their titles. A name that equals the namespace is omitted."""
-    from z4sql.arguments import format_arguments
-
-    arguments = format_arguments(task.payload)
-    if arguments is None:
-        arguments = task.payload[: 4 * _MAX_ARGUMENT_COLUMNS].decode(errors="backslashreplace")
     name = task.metadata.get("task", "")
 
     return {
@@ -210,7 +214,7 @@ def _format_dead_task(task: Task, now: datetime) -> dict[str, str]:
         "NAME": "" if name == task.namespace else name,
         "DIED": format_relative(task.finished_at or task.deliver_at, now),
         "ATTEMPTS": str(task.attempts),
-        "ARGUMENTS": clip(arguments, _MAX_ARGUMENT_COLUMNS),
+        "ARGUMENTS": preview_arguments(task.payload),
         "LAST ERROR": task.last_error,
     }
 

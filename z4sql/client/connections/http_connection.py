@@ -243,11 +243,19 @@ class BlockingConnection(_SequentialConnection):
             endpoint = run_blocking(self.find_peer(retries))
             headers = dict(self.access.metadata(endpoint, self.cluster_id) or ())
             try:
-                with self._transport.get(endpoint, path, headers, retries.start_attempt()) as reply:
+                with self._transport.fetch(endpoint, path, headers, retries.start_attempt()) as reply:
                     return json.loads(reply.read())
             except AttemptFailed as failure:
                 retries.on_failure(failure)
                 self.on_call_failed(endpoint, failure, has_response=False)
+
+    def post_json(self, endpoint: str, path: str, request: object, timeout_s: float) -> dict[str, Any]:
+        """Return the JSON response of one peer, which may describe a rejection, or raise `AttemptFailed`."""
+        headers = dict(self.access.metadata(endpoint, self.cluster_id) or ())
+        headers["content-type"] = "application/json"
+        body = json.dumps(request).encode()
+        with self._transport.fetch(endpoint, path, headers, timeout_s, body=body) as reply:
+            return cast("dict[str, Any]", json.loads(reply.read()))
 
     def watch(self, prefix: str, timeout_s: float, shard: str = "") -> Generator[KeyChange]:
         """Yield the same events as `AsyncKeys.watch`, and resume after a failure or a leader change.
@@ -271,7 +279,7 @@ class BlockingConnection(_SequentialConnection):
                 headers["last-event-id"] = last_id
 
                 try:
-                    with self._transport.get(
+                    with self._transport.fetch(
                         endpoint, path, headers, retries.start_attempt(), _WATCH_IDLE_S
                     ) as lines:
                         for event in _read_events(lines):

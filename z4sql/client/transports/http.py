@@ -255,26 +255,38 @@ class HttpTransport:
                     active.shutdown(socket.SHUT_RDWR)
 
     @contextmanager
-    def get(
-        self, address: str, path: str, headers: Mapping[str, str], timeout_s: float, idle_s: float = 0.0
+    def fetch(
+        self,
+        address: str,
+        path: str,
+        headers: Mapping[str, str],
+        timeout_s: float,
+        idle_s: float = 0.0,
+        *,
+        body: bytes = b"",
     ) -> Iterator[HTTPResponse]:
-        """Send a GET request, and yield the response. Failures raise `AttemptFailed`.
+        """Send a GET request, or a POST if there is a `body`, and yield the response.
 
         Connecting, sending and waiting for the response share `timeout_s`. Each read of the body is limited
         by `idle_s`, or else by the remainder.
 
         Yields:
-            The response, whose status is 200.
+            The response, whose status is 200. That of a POST may also be 400, because its body explains it.
+
+        Raises:
+            AttemptFailed: The request failed.
         """
         pool = self._pool
         deadline_s = time.monotonic() + min(timeout_s, MAX_TIMEOUT_S)
-        data = _format_head("GET", address, path, tuple(headers.items())) + b"\r\n"
+        head = _format_head("POST" if body else "GET", address, path, tuple(headers.items()))
+        data = b"%scontent-length: %d\r\n\r\n%s" % (head, len(body), body)
 
         connection = pool.take(address)
         try:
             active = self._write(connection, data, deadline_s)
             with _read_head(active, b"", deadline_s) as reply:
-                if reply.status != HTTPStatus.OK:
+                is_rejected_post = bool(body) and reply.status == HTTPStatus.BAD_REQUEST
+                if reply.status != HTTPStatus.OK and not is_rejected_post:
                     raise decode_failure(reply, reply.read())
 
                 active.settimeout(idle_s or _remaining_s(deadline_s))
@@ -376,10 +388,8 @@ def _format_head(method: str, address: str, path: str, headers: Metadata) -> byt
         ValueError: A value contains a line break or another control character.
     """
     host = address if address.isascii() else address.encode("idna").decode()
-    lines = [
-        f"{method} {path} HTTP/1.1",
-        *(f"{name}: {value}" for name, value in (("host", host), *_HEADERS, *headers)),
-    ]
+    fields = dict((("host", host), *_HEADERS, *headers))
+    lines = [f"{method} {path} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items())]
     if not all(map(str.isprintable, lines)):
         raise ValueError("invalid token or address: it must be a single line of printable characters")
     return "\r\n".join([*lines, ""]).encode("latin-1")

@@ -92,3 +92,14 @@ def test_null_combines_with_bytes_that_are_not_text(ours: Z4Runner, theirs: MySq
             assert ours.run_query(sql) == expected, sql
             compared += 1
     assert compared
+
+
+@pytest.mark.parametrize("target", ["CHAR", "CHAR(3)", "NCHAR(3)"])
+def test_json_value_has_the_collation_of_mysql(ours, theirs, target):
+    value = f"""JSON_VALUE('{{"k": "Ana"}}', '$.k' RETURNING {target})"""
+    comparisons = [f"{value} = {other}" for other in ("'Ana'", "'ana'", "CAST('ana' AS CHAR)")]
+    sql = f"SELECT {', '.join(comparisons)}, {value} LIKE 'a%', COERCIBILITY({value})"
+
+    expected = theirs.run_query(sql)
+    assert isinstance(expected, list)
+    assert ours.run_query(sql) == expected

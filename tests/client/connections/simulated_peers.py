@@ -17,9 +17,12 @@ from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.http import describe_failure
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
+from z4sql.server.rpc.errors import no_leader
+from z4sql.server.rpc.forwarding import limit_wait_s
 
 PEERS = FIRST, SECOND, THIRD = "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"
 TIMEOUT_S = 10
+_ROUND_TRIP_S = 0.1
 BATCH = [pb.CreateTaskRequest(namespace="backfill")] * 1_000
 
 
@@ -34,6 +37,7 @@ class Peers:
         write_s: How long the leader needs for a write.
         probe_s: How long the first peer needs for each call of a probe.
         paused: The peers that do not respond.
+        rejects_writes: Whether a write waits for a leader in vain.
         calls: The address and the path of each attempt.
     """
 
@@ -41,6 +45,7 @@ class Peers:
         self.leader = FIRST
         self.write_s = self.probe_s = 0.01
         self.paused: set[str] = set()
+        self.rejects_writes = False
         self.calls: list[tuple[str, str]] = []
         self._finish_s: dict[tuple[str, bytes], float] = {}
         self._is_grpc = kind is GrpcConnection
@@ -67,6 +72,9 @@ class Peers:
         self.calls.append((address, path))
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
+                if self.rejects_writes and path == Rpc.CREATE_TASKS and address not in self.paused:
+                    await asyncio.sleep(limit_wait_s(timeout_s) + _ROUND_TRIP_S)
+                    raise AttemptFailed(Code.UNAVAILABLE, no_leader().message, no_leader().reason)
                 response = await self._respond(address, path, request)
                 await asyncio.sleep(math.inf if address in self.paused else 0)
                 return response

@@ -15,10 +15,10 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.client.connections.simulated_peers import FIRST, PEERS, SECOND, TIMEOUT_S, Peers, now_s
+from tests.client.connections.simulated_peers import BATCH, FIRST, PEERS, SECOND, TIMEOUT_S, Peers, now_s
 from tests.server.delivery.world import run
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.client import OutcomeUnknown
+from z4sql.client import OutcomeUnknown, Unavailable
 from z4sql.client.connections import batcher, connection, discovery, grpc_connection, http_connection
 from z4sql.client.connections.grpc_connection import GrpcConnection
 from z4sql.client.connections.http_connection import BlockingConnection
@@ -120,6 +120,42 @@ def test_backfill_fails_in_bounded_time_without_progress(
         with pytest.raises(OutcomeUnknown):
             await peers.backfill(1)
         assert now_s() - started_s == pytest.approx(timeouts * TIMEOUT_S, abs=0.1)
+
+    simulate(scenario)
+
+
+def test_write_without_a_leader_is_unavailable_whatever_time_it_has_left(simulate) -> None:
+    async def scenario(peers: Peers) -> None:
+        peers.leader, peers.rejects_writes = "", True
+        for tenths in range(10 * TIMEOUT_S + 1):
+            with pytest.raises(Unavailable) as raised:
+                await peers.sender.send(BATCH[:1], queued_s=now_s() - tenths / 10)
+            assert raised.value.reason == "NO_LEADER"
+
+    simulate(scenario)
+
+
+def test_unanswered_attempt_in_an_outage_is_unknown_and_names_the_missing_leader(simulate) -> None:
+    async def scenario(peers: Peers) -> None:
+        peers.leader, peers.rejects_writes, peers.paused = "", True, {FIRST}
+        with pytest.raises(OutcomeUnknown, match="no leader"):
+            await peers.create()
+
+    simulate(scenario)
+
+
+def test_wait_for_a_leader_does_not_prolong_the_attempt_on_a_frozen_peer(simulate) -> None:
+    async def scenario(peers: Peers) -> None:
+        peers.rejects_writes = True
+        write = asyncio.create_task(peers.create())
+        await asyncio.sleep(2.31)  # The first attempt has just been rejected.
+        while peers.list_addresses(Rpc.CREATE_TASKS) != [FIRST, FIRST]:
+            peers.rejects_writes, peers.write_s = False, math.inf
+            await asyncio.sleep(0.01)
+        frozen_s = now_s()
+        peers.fail_over()
+        await write
+        assert now_s() - frozen_s < 5
 
     simulate(scenario)
 

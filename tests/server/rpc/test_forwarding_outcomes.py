@@ -10,6 +10,7 @@ import grpc
 import pytest
 from grpc import StatusCode
 
+from tests.server.delivery import world
 from tests.server.rpc.fake_leadership import FakeLeadership, forwarding_to
 from tests.server.services.contexts import build_context
 from tests.waiting import HANG_TIMEOUT_S
@@ -20,7 +21,7 @@ from z4sql.server.rpc.forwarding import leadership_moved
 from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.services.change_tasks import TaskChanges
 from z4sql.server.services.creation.forwarder import CreateForwarder
-from z4sql.server.services.creation.request import convert_task
+from z4sql.server.services.creation.request import convert_batch, convert_task
 from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.transitions.changes import RangeChangeResult, range_result
 from z4sql.versions import NEWEST
@@ -89,6 +90,33 @@ def test_create_fails_as_unavailable_when_leader_is_unreachable() -> None:
     assert asyncio.run(send(FakeLeadership(), hang)).code is StatusCode.UNAVAILABLE
     leaderless = FakeLeadership("127.0.0.1:1")
     assert asyncio.run(send(leaderless, hang)).code is StatusCode.UNAVAILABLE, "the connection is refused"
+
+
+@pytest.mark.parametrize("timeout_s", [0.5, 3, 10])
+@pytest.mark.parametrize("kind", ["task", "batch", "change"])
+def test_missing_leader_is_reported_well_before_the_deadline(kind: str, timeout_s: float) -> None:
+    async def write() -> CallError:
+        forwarding, ended = forwarding_to(FakeLeadership()), asyncio.Future()
+        if kind == "change":
+            with pytest.raises(CallError) as raised:
+                await forwarding.call_leader(Rpc.CHANGE_TASK, b"", timeout_s)
+            return raised.value
+
+        if kind == "task":
+            request = convert_task(pb.CreateTaskRequest(), 0, ended.set_result, "")
+        else:
+            request = convert_batch(
+                pb.CreateTasksRequest(tasks=[{}]).SerializeToString(), ended.set_result, ""
+            )
+        request.start_timer(timeout_s)
+        CreateForwarder(forwarding, hang).forward(request)
+        return await ended
+
+    async def scenario() -> None:
+        async with asyncio.timeout(timeout_s - 0.2):
+            assert (await write()).reason == "NO_LEADER"
+
+    world.run(scenario())
 
 
 @pytest.mark.usefixtures("stall_free_clock")

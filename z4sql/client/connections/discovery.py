@@ -73,6 +73,8 @@ class Discovery:
         """The address at which a call failed most recently, until it responds to a probe again."""
         self.leader = ""
         """The leader's address, as of the most recent search that chose the leader."""
+        self.no_leader_message = ""
+        """The message with which a peer has rejected a write for lack of a leader, until a write succeeds."""
         self.direct: set[str] = set()
         """The addresses at which a peer has responded that advertises the same address."""
         self._advertised: set[str] = set()
@@ -148,6 +150,7 @@ class Discovery:
         self._rejecting = "", 0.0
         if is_write:  # A peer without a quorum still serves reads.
             self._progress = address, time.monotonic()
+            self.no_leader_message = ""
 
     @property
     def progressing(self) -> str:

@@ -34,6 +34,7 @@ TIMEOUT_S: Final = 10.0
 """Timeout for calls whose client set no deadline, in seconds."""
 _WAIT_S: Final = 5.0
 """Maximum time to wait for a leader, in seconds."""
+_RESPONSE_MARGIN_S: Final = 0.8
 _POLL_S: Final = 0.25
 _MIN_CALL_S: Final = 0.05
 _OUTDATED_S: Final = 3_600.0
@@ -254,6 +255,15 @@ def time_left_s(context: CallHeaders) -> float:
     return TIMEOUT_S if left_s is None else min(left_s, TIMEOUT_S)
 
 
+def limit_wait_s(timeout_s: float) -> float:
+    """Return how long a call that has `timeout_s` left may wait for a leader.
+
+    The rejection must reach the client before its deadline. Otherwise, the client cannot know that nothing
+    was executed, and has no time to try another peer.
+    """
+    return max(timeout_s - _RESPONSE_MARGIN_S, timeout_s / 2)
+
+
 def is_forwarded(context: CallHeaders) -> bool:
     """Return True if another peer forwarded the call because it considers this peer the leader."""
     return FORWARDED in dict(context.invocation_metadata() or ())
@@ -387,7 +397,7 @@ class Forwarding:
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         if timeout_s is not None:
-            wait_s = min(timeout_s, wait_s)
+            wait_s = min(limit_wait_s(timeout_s), wait_s)
 
         leader = await self._leadership.wait(wait_s)
         if leader is None:

@@ -41,7 +41,7 @@ from z4sql.server.rpc.errors import (
     outcome_unknown,
     request_id_reused,
 )
-from z4sql.server.rpc.forwarding import is_forwarded, time_left_s
+from z4sql.server.rpc.forwarding import is_forwarded, limit_wait_s, time_left_s
 from z4sql.server.rpc.messages import parse
 from z4sql.server.rpc.methods import Context, Methods, check_version, identify_client
 from z4sql.server.services.context import ServiceContext
@@ -278,14 +278,16 @@ class KeyValue:
     ) -> R:
         """Run `handler` on the local store, or forward `request` if another peer must handle it.
 
-        While there is no leader, the call is retried until its deadline. Writes carry a request ID, so they
-        are applied at most once. If `adds_data` is True, disk space is checked first.
+        While there is no leader, the call is retried until shortly before its deadline. Writes carry a
+        request ID, so they are applied at most once. If `adds_data` is True, disk space is checked first.
 
         Raises:
             CallError: If the store rejects the call, no leader is found in time, or the outcome is unknown.
         """
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + time_left_s(context)
+        timeout_s = time_left_s(context)
+        deadline_s = loop.time() + timeout_s
+        rejection_s = loop.time() + limit_wait_s(timeout_s)
         shard = await self._stores.find(request.shard)
 
         reserve_headers: Metadata = ()
@@ -330,7 +332,8 @@ class KeyValue:
                 last_error = error
 
             # Only the peer that received the call from the client retries it.
-            if is_forwarded(context) or deadline_s - loop.time() <= _PAUSE_S:
+            end_s = deadline_s if is_possibly_applied else rejection_s
+            if is_forwarded(context) or end_s - loop.time() <= _PAUSE_S:
                 raise outcome_unknown() if is_possibly_applied else last_error
             await asyncio.sleep(pause_s)
 

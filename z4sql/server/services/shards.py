@@ -19,7 +19,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.server.cluster.kv_stores import KvStores
 from z4sql.server.cluster.shards import NAMES, REGISTRY
 from z4sql.server.rpc.errors import CallError, from_raft, invalid, truncate
-from z4sql.server.rpc.forwarding import time_left_s
+from z4sql.server.rpc.forwarding import limit_wait_s, time_left_s
 from z4sql.server.rpc.messages import parse
 from z4sql.server.rpc.methods import Context, Methods
 from z4sql.server.services.context import ServiceContext
@@ -166,7 +166,7 @@ class ShardCalls:
             self._reports.check_disk_space(shard)
 
         try:
-            result = await self._bus.propose(shard, request.data, time_left_s(context))
+            result = await self._bus.propose(shard, request.data, limit_wait_s(time_left_s(context)))
         except RaftError as error:
             raise _convert_bus_error(error) from None
         return pb.ShardResponse(data=result)

@@ -22,7 +22,7 @@ from z4sql.server.rpc.errors import (
     no_leader,
     outcome_unknown,
 )
-from z4sql.server.rpc.forwarding import Forwarding, LeaderResponse
+from z4sql.server.rpc.forwarding import Forwarding, LeaderResponse, limit_wait_s
 from z4sql.server.rpc.methods import as_call_error
 from z4sql.server.rpc.write_window import WriteWindow, weigh
 from z4sql.server.services.creation.request import CreateRequest, RequestKind
@@ -117,13 +117,25 @@ class CreateForwarder:
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
+        rejection_s = loop.time() + limit_wait_s(timeout_s)
         metadata = encode_client(client)
 
         last_error = no_leader()
-        while (left_s := deadline_s - loop.time()) > 0:
+        while True:
+            # Only a leader can reveal the outcome of an earlier attempt, which is worth the whole timeout.
+            end_s = deadline_s if was_attempted else rejection_s
+            now_s = loop.time()
+            if now_s >= end_s:
+                break
+
             try:
                 forwarded_response = await self._forwarding.call_leader(
-                    Rpc.CREATE_TASKS, request, left_s, metadata, wait_s=left_s, on_leader=on_leader
+                    Rpc.CREATE_TASKS,
+                    request,
+                    deadline_s - now_s,
+                    metadata,
+                    wait_s=end_s - now_s,
+                    on_leader=on_leader,
                 )
                 if forwarded_response is not None:
                     return forwarded_response

@@ -19,6 +19,7 @@ from z4sql.server.rpc.errors import (
     no_leader,
     outcome_unknown,
 )
+from z4sql.server.rpc.forwarding import limit_wait_s
 from z4sql.server.rpc.limits import MAX_BATCH_METADATA_BYTES
 from z4sql.server.rpc.messages import parse, timestamp_us
 from z4sql.server.services.creation.reservation import LogReservation
@@ -34,10 +35,7 @@ A follower rejects larger requests itself, because forwarding one could fail the
 batch.
 """
 _GRACE_S: Final = 0.1
-"""The time for the forwarder to report a batch's timeout, which may guarantee that nothing was written.
-
-Single tasks share a call that has its own deadline, so they need no such time.
-"""
+"""The time for the forwarder to report a batch's timeout, which may guarantee that nothing was written."""
 _COPIED_FIELDS: Final = NewTask.__match_args__[NewTask.__match_args__.index("tts_ms") :]
 """The fields of `NewTask` from ``tts_ms`` on, which a CreateTaskRequest has under the same names."""
 _read_copied_fields: Final = attrgetter(*_COPIED_FIELDS)
@@ -95,8 +93,11 @@ class CreateRequest:
         """Fail the request unless it finishes within `timeout_s` seconds."""
         loop = asyncio.get_running_loop()
         self.deadline_s = loop.time() + timeout_s
-        grace_s = 0.0 if self.kind is RequestKind.TASK else _GRACE_S
-        self.timer = loop.call_later(timeout_s + grace_s, self._on_timeout)
+        if self.kind is RequestKind.TASK:
+            # Single tasks share a call that has its own deadline, so the forwarder cannot reject one in time.
+            self.timer = loop.call_later(limit_wait_s(timeout_s), self._on_wait_ended)
+        else:
+            self.timer = loop.call_later(timeout_s + _GRACE_S, self._on_timeout)
 
     def finish(self, result: pb.CreateTasksResponse | CallError) -> None:
         """Release everything that the request holds, and pass `result` to `done` unless it has timed out.
@@ -112,6 +113,13 @@ class CreateRequest:
         if self.timer is not None:
             self.timer.cancel()
         self.done(result)
+
+    def _on_wait_ended(self) -> None:
+        """Reject the request if it is still unsent. Otherwise, it has until its deadline."""
+        if self.is_unsent:
+            self._on_timeout()
+        else:
+            self.timer = asyncio.get_running_loop().call_at(self.deadline_s, self._on_timeout)
 
     def _on_timeout(self) -> None:
         """Report the timeout. The leader may still commit the request, so it retains its reservation."""

@@ -77,7 +77,7 @@ export class Worker {
   constructor(endpoints: string | string[] = "127.0.0.1:6355", options: WorkerOptions = {}) {
     const { token = "", name = "", graceMs = 30_000, middleware = [] } = options,
       { log = (message) => console.warn(message) } = options;
-    this.cluster = new Cluster(endpoints, token);
+    this.cluster = new Cluster(endpoints, token, log);
     this.options = { name, graceMs, middleware, log };
   }
 
@@ -108,9 +108,8 @@ export class Worker {
   /** Run until `stop`, SIGTERM or SIGINT. Throw `Rejected` if the cluster rejects the worker permanently. */
   async run(): Promise<void> {
     if (!this.runners.length) throw new Error("the worker has no handlers; register one with worker.handler()");
-    const stop = () => this.stop(),
-      signals = (globalThis as { process?: Signals }).process;
-    for (const name of ["SIGTERM", "SIGINT"]) signals?.once?.(name, stop);
+    const stop = () => this.stop();
+    for (const name of ["SIGTERM", "SIGINT"]) process.once(name, stop);
     try {
       await Promise.all(
         this.runners.map(async (runner) => {
@@ -123,14 +122,9 @@ export class Worker {
         }),
       );
     } finally {
-      for (const name of ["SIGTERM", "SIGINT"]) signals?.off?.(name, stop);
+      for (const name of ["SIGTERM", "SIGINT"]) process.off(name, stop);
     }
   }
-}
-
-interface Signals {
-  once?(name: string, listener: () => void): void;
-  off?(name: string, listener: () => void): void;
 }
 
 interface Delivery {

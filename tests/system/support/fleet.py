@@ -16,8 +16,9 @@ from z4sql.client import Client
 
 _TYPESCRIPT = """
     import { Worker } from "z4-worker";
-    const { Z4_ENDPOINT, FLEET } = process.env;
-    await new Worker(Z4_ENDPOINT).handler(`${FLEET}.typescript`, (task) => task.text.repeat(2)).run();
+    const { Z4_ENDPOINT, Z4_TLS_CA_FILE, Z4_TOKEN, FLEET } = process.env;
+    const worker = new Worker(Z4_TLS_CA_FILE ? `https://${Z4_ENDPOINT}` : Z4_ENDPOINT, { token: Z4_TOKEN });
+    await worker.handler(`${FLEET}.typescript`, (task) => task.text.repeat(2)).run();
 """
 _COMMANDS = {
     "typed": [sys.executable, "-m", "z4sql.app", "typed_app:app"],
@@ -27,10 +28,14 @@ _COMMANDS = {
     "typescript": ["node", "--input-type=module", "--eval", _TYPESCRIPT],
 }
 """The command of each worker, by its namespace."""
+KINDS = tuple(_COMMANDS)
 
 
 class Fleet:
-    """The workers of the application `name`. `directory` must contain the installed TypeScript package."""
+    """The workers of the application `name`. `directory` must contain the installed TypeScript package.
+
+    If the cluster needs them, `Z4_TOKEN` and `Z4_TLS_CA_FILE` must be set in the environment.
+    """
 
     def __init__(self, name: str, directory: Path, address: str) -> None:
         self._name = name

@@ -73,6 +73,18 @@ class AsyncShop:
         return [order, count, True]
 
 
+def bind(function: Callable[..., Any], *args: Any) -> Callable[..., Any]:
+    return functools.update_wrapper(functools.partial(function, *args), function)
+
+
+def call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    return function(*args, **kwargs)
+
+
+def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+    return functools.update_wrapper(functools.partial(call, function), function)
+
+
 FUNCTIONS = {
     "by_default": by_default,
     "by_annotation": by_annotation,
@@ -81,6 +93,11 @@ FUNCTIONS = {
     "pass_first": pass_first(with_session),
     "with_options": with_options,
     "partial": functools.partial(with_session, Session()),
+    "named_partial": bind(with_session, Session()),
+    "nested_partials": bind(bind(with_session, Session())),
+    "partial_method": bind(Shop.__call__, Shop()),
+    "partial_as_decorator": decorate(Shop().__call__),
+    "decorated_partial": decorate(bind(with_session, Session())),
     "object": Shop(),
     "async_object": AsyncShop(),
 }

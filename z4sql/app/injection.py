@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection
 from functools import partial, update_wrapper
 from typing import Any
 
-from z4sql.client.runtime.hook_checks import read_signature
+from z4sql.client.runtime.hook_checks import find_original, read_signature
 
 
 class QueuedCall:
@@ -23,8 +23,8 @@ class QueuedCall:
         self._first_keyword: int | None = None
         """The position of the first injected parameter, from which the arguments are passed by name."""
 
-        original = _find_original(function)
-        if not injected and inspect.unwrap(function) is original:
+        original = find_original(function)
+        if not injected and inspect.unwrap(function, stop=lambda one: isinstance(one, partial)) is original:
             return  # The function already has the right signature and annotations.
 
         signature = read_signature(function)
@@ -51,14 +51,3 @@ class QueuedCall:
         names_and_values = list(zip(bound.signature.parameters, args, strict=False))
         named = dict(names_and_values[first_keyword:])
         return self.function(*args[:first_keyword], **named, **bound.kwargs)
-
-
-def _find_original(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the callable that has the annotations, inside any decorators, partials and callable objects."""
-    inner: Callable[..., Any] = inspect.unwrap(function)
-    while isinstance(inner, partial):
-        inner = inspect.unwrap(inner.func)
-
-    if not (inspect.isroutine(inner) or inspect.isclass(inner)):
-        inner = type(inner).__call__
-    return inner

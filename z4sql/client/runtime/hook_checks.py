@@ -4,12 +4,41 @@ import inspect
 from annotationlib import Format
 from collections.abc import Callable, Iterable
 from contextlib import AsyncContextDecorator, ContextDecorator
+from functools import partial
 from typing import Any
 
 
 def read_signature(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return the signature of `function`, even if its annotations name types that do not exist yet."""
+    if follow_wrapped:
+        function = _remove_partial_names(function)
     return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+
+
+def _remove_partial_names(function: Callable[..., object]) -> Callable[..., object]:
+    """Undo ``update_wrapper(partial(f, ...), f)``, after which `inspect` ignores the bound arguments."""
+    inner = inspect.unwrap(function, stop=_has_own_signature)
+    if not isinstance(inner, partial):
+        return function
+    return partial(_remove_partial_names(inner.func), *inner.args, **inner.keywords)
+
+
+def _has_own_signature(function: object) -> bool:
+    if isinstance(function, partial):
+        # A partial of another function, as in `update_wrapper(partial(retry, f), f)`, is a decorator.
+        return find_original(function) == find_original(function.func)
+    return inspect.ismethod(function) or hasattr(function, "__signature__")
+
+
+def find_original(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the callable that has the annotations, inside any decorators, partials and callable objects."""
+    inner: Callable[..., Any] = inspect.unwrap(function)
+    while isinstance(inner, partial):
+        inner = inspect.unwrap(inner.func)
+
+    if not (inspect.isroutine(inner) or inspect.isclass(inner)):
+        inner = inspect.unwrap(type(inner).__call__)
+    return inner
 
 
 def is_generator(function: object) -> bool:

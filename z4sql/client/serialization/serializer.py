@@ -10,13 +10,13 @@ import json
 from annotationlib import Format, get_annotations
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
-from functools import lru_cache, partial
+from functools import lru_cache
 from types import GenericAlias, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Self, get_args, get_origin, get_type_hints
 
 from z4sql.client.errors import PublicText
-from z4sql.client.runtime.hook_checks import read_signature
-from z4sql.client.serialization.annotations import is_record, walk
+from z4sql.client.runtime.hook_checks import find_original, read_signature
+from z4sql.client.serialization.annotations import explain_unresolved, is_record, walk
 from z4sql.client.serialization.equality import to_json
 from z4sql.client.serialization.results import check_stored, dump_value, parse_value
 from z4sql.proto.fields import NOTE_SUFFIX
@@ -47,10 +47,7 @@ class Serializer:
         self._signature = read_signature(function)
         self._confidential = confidential
 
-        try:
-            hints = get_type_hints(function, include_extras=True)
-        except (NameError, TypeError, AttributeError, SyntaxError) as error:
-            raise _explain_unresolved(self._name, error) from error
+        hints = _resolve_hints(function, self._name, (*self._signature.parameters, "return"))
         self._annotations = _list_annotations(hints, self._signature)
 
         parameters = self._signature.parameters.values()
@@ -246,13 +243,7 @@ def build_result_serializer(function: Callable[..., object], *, is_confidential:
         NameError: The return annotation names a type that is not defined at run time.
         TypeError: pydantic cannot convert the return type.
     """
-    # Find the function that has the annotations, inside any decorators, partials and callable object.
-    function = inspect.unwrap(function)
-    while isinstance(function, partial):
-        function = inspect.unwrap(function.func)
-    if not (inspect.isroutine(function) or inspect.isclass(function)):
-        function = inspect.unwrap(type(function).__call__)
-
+    function = find_original(function)
     name = getattr(function, "__qualname__", repr(function))
     hint: Any = function if inspect.isclass(function) else _resolve_return(function, name)
     if get_origin(hint) in (Awaitable, Coroutine):
@@ -268,15 +259,27 @@ def build_result_serializer(function: Callable[..., object], *, is_confidential:
     return _build_for_hint(name, hint, is_confidential)
 
 
-def _resolve_return(function: Callable[..., object], name: str) -> Any:
-    """Return the return annotation of `function`, even if those of its parameters cannot be resolved."""
-    annotations = get_annotations(function, format=Format.FORWARDREF)
-    holder = SimpleNamespace(__annotations__={"return": annotations.get("return", Any)})
+def _resolve_hints(function: Callable[..., object], name: str, keys: Collection[str]) -> dict[str, Any]:
+    """Return the annotations of `function` that `keys` names, even if its others cannot be resolved."""
     try:
-        hint = get_type_hints(holder, getattr(function, "__globals__", {}), include_extras=True)["return"]
-    except NameError as error:
-        raise _explain_unresolved(name, error) from error
+        if inspect.isclass(function):
+            return get_type_hints(function, include_extras=True)
 
+        annotations = get_annotations(function, format=Format.FORWARDREF)
+        # `get_type_hints` finds the function's global names through `__wrapped__`.
+        holder = SimpleNamespace(
+            __annotations__={key: annotations[key] for key in keys if key in annotations},
+            __type_params__=getattr(function, "__type_params__", ()),
+            __wrapped__=function,
+        )
+        return get_type_hints(holder, include_extras=True)
+    except (NameError, TypeError, AttributeError, SyntaxError) as error:
+        raise explain_unresolved(name, error) from error
+
+
+def _resolve_return(function: Callable[..., object], name: str) -> Any:
+    """Return the return annotation of `function`."""
+    hint = _resolve_hints(function, name, ("return",)).get("return", Any)
     if hint is not Self:
         return hint
     # A class method is bound to its class, and any other method to an instance.
@@ -298,13 +301,6 @@ def _build_for_hint(name: str, hint: Any, is_confidential: bool) -> Serializer:
         raise TypeError(
             f"cannot store the value of {name}: {error}. For example, use lambda: send.enqueue(user).id"
         ) from error
-
-
-def _explain_unresolved(name: str, error: Exception) -> NameError:
-    return NameError(
-        f"cannot resolve the annotations of {name}: {error}; define or import the type "
-        "at the top level of the module, and not under TYPE_CHECKING"
-    )
 
 
 def _list_annotations(hints: Mapping[str, Any], signature: inspect.Signature) -> dict[str, Any]:

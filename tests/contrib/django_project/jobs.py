@@ -1,6 +1,7 @@
 """The tasks and signal receivers of the test project."""
 
 from functools import wraps
+from pathlib import Path
 
 from django.apps import apps
 from django.db.models import TextChoices
@@ -64,6 +65,8 @@ def record(signal, task_result, **_):
     )
     with open("signals.log", "a") as log:
         print(name, task_result.id, task_result.status, file=log)
+    if name == "finished":
+        Path(f"{task_result.id}.attempts").write_text(str(task_result.attempts))
 
 
 for each in (signals.task_enqueued, signals.task_started, signals.task_finished):

@@ -126,6 +126,21 @@ def check_failures():
     assert read_signals(failed)[-1] == ("finished", "FAILED")
 
 
+def time_out_every_attempt():
+    """Return the result of a task whose two attempts have timed out in another worker."""
+    result = jobs.add.enqueue(1)
+    with task_backends["default"].client.consume("django.default", limit=2) as deliveries:
+        for delivery in deliveries:
+            delivery.nack("the attempt timed out after 1 s", error_kind="timed_out")
+    return result
+
+
+def check_timeouts(result):
+    assert (finish(result).status, result.attempts, len(result.errors)) == ("FAILED", 2, 2)
+    assert read_signals(result) == [("enqueued", "READY"), ("finished", "FAILED")]
+    assert Path(f"{result.id}.attempts").read_text() == "2"
+
+
 def check_transactions():
     with transaction.atomic():
         committed = jobs.count_rows.enqueue("new")
@@ -292,6 +307,7 @@ def check_outage():
 call_command("migrate", verbosity=0)
 task_backends["default"].client.namespaces.set("django.default", min_backoff=timedelta(0))
 task_backends["default"].client.create("django.removed")
+timed_out = time_out_every_attempt()
 waiting = jobs.add.using(priority=-5).enqueue(0), jobs.add.using(priority=50).enqueue(0)
 with subprocess.Popen(
     [sys.executable, "-m", "django", "z4_worker", "--concurrency=1", *sys.argv[1:]]
@@ -302,6 +318,7 @@ with subprocess.Popen(
         check_naive_times()
         check_long_queue_names()
         check_failures()
+        check_timeouts(timed_out)
         check_transactions()
         check_several_databases()
         check_commit_callbacks()

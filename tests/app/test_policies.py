@@ -304,4 +304,5 @@ def test_defaults_of_a_schedule_cover_its_whole_definition_and_are_those_of_the_
         "metadata",
         "payload",
     }
-    assert policies._has_definition(client.schedules.set("a.job", cron=CRON), {"cron": CRON})
+    cron = "0 2 * * monday"  # The cluster stores an abbreviation.
+    assert policies._has_definition(client.schedules.set("a.job", cron=cron), {"cron": cron})

@@ -235,6 +235,8 @@ def test_ended_schedule_can_be_set_again_only_with_same_timing() -> None:
         (pb.Schedule(cron="0 12 ? * MON"), "cron", "name the weekdays"),
         (pb.Schedule(cron="0 12 1 * ?"), "cron", "name the weekdays"),
         *((pb.Schedule(cron=f"0 12 {day} * *"), "cron", "the fields are") for day in ("MON", "15W", "9-1")),
+        (pb.Schedule(cron="0 12 * * monkey"), "cron", "the fields are"),
+        (pb.Schedule(cron="0 12 * * saturday-sunday"), "cron", "a range cannot end there"),
         (pb.Schedule(cron="0 9 * * *", time_zone="Berlin"), "time_zone", "did you mean Europe/Berlin?"),
         (pb.Schedule(cron="0 9 * * *", time_zone="../etc/passwd"), "time_zone", "unknown time zone"),
         (pb.Schedule(cron="0 9 * * *", time_zone="localtime"), "time_zone", "unknown time zone"),
@@ -522,3 +524,15 @@ def test_deleting_a_namespace_deletes_its_schedules_in_bounded_steps(tmp_path: P
     assert not list(TaskReader(machine.store).schedules()) and audit(machine.store) == []
     machine.close()
     replica.close()
+
+
+@pytest.mark.parametrize(
+    ("written", "stored"),
+    [
+        ("0 2 * * monday,thursday", "0 2 * * mon,thu"),
+        ("0 2 * March-SEPT,may Tues#2", "0 2 * Mar-SEP,may Tue#2"),
+        ("@monthly", "@monthly"),
+    ],
+)
+def test_names_in_a_cron_expression_are_stored_with_three_letters(written: str, stored: str) -> None:
+    assert validate_plan(pb.Schedule(cron=written), None, 0).cron == stored

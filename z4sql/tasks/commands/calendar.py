@@ -340,6 +340,8 @@ def _suggest_remedy(expression: str) -> str:
         try:
             field.parse(text)
         except CronSimError:
+            if field is Field.DOW and "-SUN" in text:
+                return "a week starts on Sunday, so a range cannot end there. Write FRI-SAT,SUN for FRI-SUN"
             return f"the fields are {_FIELDS}, as in 0 9 * * MON"
     return "the day must exist in one of the months. Use L for the last day of a month"
 

@@ -17,7 +17,7 @@ from z4sql.tasks.formats.model import NewTask, validate_name, validate_new_names
 from z4sql.tasks.formats.record import metadata_json
 from z4sql.tasks.tables.quotas import Quota, find_violation
 from z4sql.tasks.tables.schedules import NO_RUN, Schedule
-from z4sql.times import format_duration, to_datetime
+from z4sql.times import abbreviate_cron, format_duration, to_datetime
 from z4sql.versions import UTC_OFFSETS_SINCE
 
 MAX_NAME_BYTES: Final = 200
@@ -82,6 +82,7 @@ def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, wall_us:
     """
     plan = pb.Schedule()
     plan.CopyFrom(requested)
+    plan.cron = abbreviate_cron(requested.cron)
     _check_durations(plan)
     _complete_policies(plan)
 

@@ -8,14 +8,17 @@ import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import Context
 from typing import Any
 
 import pytest
-from opentelemetry import trace
+from opentelemetry import propagate, trace
 
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app import App
+from z4sql.cli.tasks.push import build_headers
 from z4sql.client import AsyncClient, Conflict, NewTask, current_attempt, without_origin
+from z4sql.client.workers.tracing import HandlerSpan
 from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
 from z4sql.testing import TestCluster
 
@@ -23,9 +26,9 @@ pytestmark = pytest.mark.system
 
 
 @contextmanager
-def span(number: int) -> Iterator[str]:
+def span(number: int, state: trace.TraceState | None = None) -> Iterator[str]:
     """Make a span current, and yield its ``traceparent``."""
-    context = trace.SpanContext(number, number, False, trace.TraceFlags(1))
+    context = trace.SpanContext(number, number, False, trace.TraceFlags(1), state)
     with trace.use_span(trace.NonRecordingSpan(context)):
         yield f"00-{number:032x}-{number:016x}-01"
 
@@ -149,6 +152,18 @@ def test_origin_never_exceeds_a_limit_or_replaces_a_value(
             "full", metadata=metadata, request_id=request_id and f"{request_id} {min(metadata)}"
         )
     assert cluster.client.get("full", task_id).metadata == metadata
+
+
+def test_trace_state_reaches_handlers_and_webhooks_with_its_own_parent(cluster: TestCluster) -> None:
+    with span(1, trace.TraceState([("ot", "th:8"), ("vendor", "x")])):
+        task_id = cluster.client.create("sampled")
+        explicit_id = cluster.client.create("sampled", metadata={"traceparent": "explicit"})
+    assert cluster.client.get("sampled", explicit_id).metadata == {"traceparent": "explicit"}
+
+    task, context, outgoing = cluster.client.get("sampled", task_id), Context(), {}
+    HandlerSpan(task, context).end(None)
+    context.run(propagate.inject, outgoing)
+    assert outgoing["tracestate"] == build_headers(task, [b"secret"], 0)["tracestate"] == "ot=th:8,vendor=x"
 
 
 def test_prepared_task_has_the_origin_of_its_caller_unless_that_is_disabled() -> None:

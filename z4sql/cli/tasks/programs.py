@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from z4sql.client import Dead, Retry, Snooze, Task, Worker, current_attempt
 from z4sql.client.workers.handlers import DaemonThreads
-from z4sql.client.workers.tracing import get_traceparent
+from z4sql.client.workers.tracing import get_traceparent, get_tracestate
 from z4sql.proto.fields import MAX_RESULT_BYTES
 from z4sql.times import format_timestamp
 
@@ -180,6 +180,7 @@ def environment(task: Task) -> dict[str, str]:
         "Z4_TASK_DELIVER_AT": format_timestamp(task.deliver_at),
         "Z4_TASK_METADATA": json.dumps(task.metadata, ensure_ascii=False, sort_keys=True),
         "TRACEPARENT": get_traceparent(task),
+        "TRACESTATE": get_tracestate(task),
     }
 
 

@@ -21,8 +21,10 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
 
 RELEASE_VARIABLE: Final = "Z4_APP_RELEASE"
-ORIGIN_KEYS: Final = ("parent_namespace", "parent_id", "root_id", "traceparent")
+ORIGIN_KEYS: Final = ("parent_namespace", "parent_id", "root_id", "traceparent", "tracestate")
 """The metadata keys that are recorded by default."""
+_MAX_TRACESTATE_LENGTH: Final = 512
+"""The length up to which W3C Trace Context expects a ``tracestate`` to be propagated."""
 _release = ""
 
 
@@ -97,11 +99,15 @@ def find_origin(metadata: Mapping[str, str]) -> dict[str, str]:
 
     # No span can be active unless the application has imported OpenTelemetry, which is slow to import.
     trace_module = sys.modules.get("opentelemetry.trace")
-    if get_span := getattr(trace_module, "get_current_span", None):
+    get_span = getattr(trace_module, "get_current_span", None)
+    if get_span and "traceparent" not in metadata:
         span = get_span().get_span_context()
         if span.is_valid:
             # This is version 00 of the header of W3C Trace Context.
             origin["traceparent"] = f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}"
+            tracestate = span.trace_state.to_header()
+            if 0 < len(tracestate) <= _MAX_TRACESTATE_LENGTH:
+                origin["tracestate"] = tracestate
 
     if not origin:
         return origin

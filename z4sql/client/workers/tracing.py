@@ -47,6 +47,13 @@ def get_traceparent(task: Task) -> str:
     return traceparent if _TRACEPARENT.fullmatch(traceparent) else ""
 
 
+def get_tracestate(task: Task) -> str:
+    """Return the ``tracestate`` that belongs to the task's ``traceparent``, or an empty string."""
+    tracestate = task.metadata.get("tracestate", "")
+    is_valid_header = tracestate.isascii() and tracestate.isprintable()
+    return tracestate if is_valid_header and get_traceparent(task) else ""
+
+
 class HandlerSpan:
     """The tracing span of one handler run, from construction until `end` is called.
 

@@ -4,6 +4,7 @@ import gzip
 import re
 import socket
 import ssl
+import subprocess
 import threading
 import time
 from base64 import b64encode
@@ -152,6 +153,22 @@ def test_custom_ca_and_client_certificate_are_used(server: Server, tmp_path: Pat
     with pytest.raises(Snooze, match="ALERT"):
         create_endpoint(url, "--endpoint-ca", ca).post(TASK)
     assert create_endpoint(url, "--endpoint-ca", ca, *flags).post(TASK) == b"thanks"
+
+
+@pytest.mark.system
+def test_ca_without_a_key_usage_is_trusted_in_the_system_store(server, tmp_path, monkeypatch) -> None:
+    key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    for command in (
+        f"req -x509 {key} -subj /CN=company -keyout ca.key -out ca.crt",
+        f"req -x509 {key} -subj /CN=hooks -keyout a.key -out a.crt -CA ca.crt -CAkey ca.key "
+        "-addext subjectAltName=IP:127.0.0.1",
+    ):
+        subprocess.run(["openssl", *command.split()], cwd=tmp_path, check=True, capture_output=True)
+    server.tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    server.tls.load_cert_chain(tmp_path / "a.crt", tmp_path / "a.key")
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
+    assert create_endpoint(f"https://{server.address}/ok").post(TASK) == b"thanks"
 
 
 def test_large_body_that_is_rejected_unread_uses_an_attempt(server: Server, tmp_path: Path) -> None:

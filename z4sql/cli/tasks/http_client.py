@@ -214,9 +214,8 @@ def _load_tls(options: argparse.Namespace) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=options.endpoint_ca)
         context.sslsocket_class = _TlsSocket
-        if options.endpoint_ca:
-            # This flag rejects the CAs that OpenSSL creates by default.
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        # This flag rejects the CAs that OpenSSL creates by default, even in the system's trust store.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if options.endpoint_cert:
             flags = "--endpoint-cert or --endpoint-key"
             context.load_cert_chain(options.endpoint_cert, options.endpoint_key, password="")

@@ -123,6 +123,14 @@ async def test_wrong_native_password_is_rejected() -> None:
         assert error_code(await client.payload()) == 1045
 
 
+async def test_login_that_insists_on_compression_is_rejected() -> None:
+    compress = 0x20
+    async with serving() as (port, _), raw(port) as client:
+        await client.greeting()
+        client.send(login(b"ann", capabilities=PROTOCOL_41 | SECURE | compress), 1)
+        assert error_code(await client.payload()) == 1235
+
+
 async def test_every_collation_id_may_log_in() -> None:
     async with serving() as (port, _):
         for collation in range(256):

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
 
 from z4sql.mysql.dictionary.system_variables import VARIABLES
-from z4sql.mysql.errors import mysql_error
+from z4sql.mysql.errors import mysql_error, unsupported
 from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.mysql.wire.packets import (
     Capabilities,
@@ -187,7 +187,7 @@ def read_login(packet: bytes, *, encrypted: bool) -> LoginRequest:
 
     Raises:
         SqlError: If the packet is not a complete protocol 4.1 login, or claims TLS on an unencrypted
-            connection (1043).
+            connection (1043), or if it requests compression (1235).
     """
     try:
         return _read_login(PacketReader(packet), encrypted=encrypted)
@@ -201,6 +201,9 @@ def _read_login(reader: PacketReader, *, encrypted: bool) -> LoginRequest:
         raise mysql_error(ErrorCode.HANDSHAKE_ERROR)
     if client_capabilities & Capabilities.CLIENT_SSL and not encrypted:
         raise mysql_error(ErrorCode.HANDSHAKE_ERROR)
+    if client_capabilities & Capabilities.CLIENT_COMPRESS:
+        # The server has not offered it. A client that requests it anyway would compress, and then hang.
+        raise unsupported("compressed connections")
     capabilities = client_capabilities & SERVER_CAPABILITIES
 
     reader.uint(4)  # The client's maximum packet size.

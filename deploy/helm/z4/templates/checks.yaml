@@ -3,6 +3,10 @@
 {{- $namespace := .Release.Namespace }}
 {{- $admin := printf "z4-admin -n %s%s" $namespace (ternary "" (print " -r " .Release.Name) (eq $name "z4")) }}
 
+{{- /* The name of a CronJob has at most 52 characters, and the longest suffix has 8. */ -}}
+{{- if gt (len $name) 44 }}
+{{- fail (printf "the release name is too long: %s has %d characters, but the names of its jobs allow only 44" $name (len $name)) }}
+{{- end }}
 {{- if not (or .Values.secret .Values.insecure) }}
 {{- fail "credentials are required: pass `--set secret=NAME` (see docs/how-to/deploy-on-kubernetes.md), or `--set insecure=true` to evaluate z4 without authentication" }}
 {{- end }}

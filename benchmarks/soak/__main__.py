@@ -33,7 +33,7 @@ from tests.job_failures import find_job_failures
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AsyncClient
 from z4sql.runtime.budget import MAX_DEFAULT_BUDGET_BYTES
-from z4sql.server.config import parse_size
+from z4sql.sizes import parse_size
 from z4sql.times import parse_duration
 
 _MAX_DURATION: Final = timedelta(hours=10)

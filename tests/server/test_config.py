@@ -1,11 +1,15 @@
 """Tests for settings: precedence of flags, variables, file and defaults, and errors that name the source."""
 
+import os
+import subprocess
+import sys
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from raftcore import CoreConfig
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.server.config import (
     ConfigError,
     check_setting,
@@ -73,7 +77,8 @@ def test_precedence_is_flags_then_variables_then_file_then_defaults(tmp_path: Pa
         pytest.param("Z4_ELECTION_TIMEOUT", "600", id="a number without a unit means seconds"),
         ("Z4_METRICS_HOST", "everywhere"),
         ("Z4_DISK_RESERVE", "a lot"),
-        ("Z4_DISK_RESERVE", "5%"),
+        *(("Z4_DISK_RESERVE", size) for size in ("5%", "1.5", "1.5B", "1,5GB")),
+        *((f"Z4_{name}", "~/z4") for name in ("DB_DATA_DIR", "PEER_DATA_DIR", "ARCHIVE_LOCATION")),
         ("Z4_HTTP_ORIGINS", "*"),
         ("Z4_HTTP_ORIGINS", "tools.example"),
         ("Z4_HTTP_ORIGINS", "https://tools.example/page"),
@@ -84,6 +89,32 @@ def test_a_bad_value_names_its_variable(variable: str, value: str) -> None:
         load({}, {"Z4_PEER_ID": "p", variable: value})
 
 
+def test_malformed_memory_size_is_not_reported_as_out_of_range() -> None:
+    with pytest.raises(ConfigError, match="must be a size such as"):
+        load({}, {"Z4_PEER_ID": "p", "Z4_MEMORY_BUDGET": "0,5GB"})
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("command", "setting"),
+    [("server", "ACCESS_FILE"), ("server", "PEER_DATA_DIR"), ("reset", "DB_DATA_DIR")],
+)
+def test_missing_permission_is_not_reported_as_a_missing_file(tmp_path, command, setting) -> None:
+    (private := tmp_path / "private").mkdir(mode=0)
+    # Root must give up the capabilities with which it ignores modes.
+    prefix = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"] if os.geteuid() == 0 else []
+    done = subprocess.run(
+        [*prefix, sys.executable, "-m", "z4sql.cli.z4", command],
+        cwd=tmp_path,
+        env=os.environ | {"Z4_PEER_ID": "p", f"Z4_{setting}": str(private / "name")},
+        capture_output=True,
+        text=True,
+        timeout=HANG_TIMEOUT_S,
+    )
+    private.chmod(0o700)
+    assert setting in done.stderr and "Permission denied" in done.stderr, done.stderr
+
+
 def test_space_separated_list_error_suggests_commas() -> None:
     with pytest.raises(ConfigError, match="separate multiple addresses"):
         load({}, {"Z4_PEER_ID": "p", "Z4_JOIN": "a:6356 b:6356", "Z4_INSECURE": "true"})
@@ -91,7 +122,16 @@ def test_space_separated_list_error_suggests_commas() -> None:
 
 @pytest.mark.parametrize(
     ("text", "size_bytes"),
-    [("0", 0), ("4096", 4096), ("500MB", 500_000_000), ("2 GiB", 2 << 30), ("3g", 3_000_000_000), ("", None)],
+    [
+        ("0", 0),
+        ("4096", 4096),
+        ("500MB", 500_000_000),
+        ("2 GiB", 2 << 30),
+        ("3g", 3_000_000_000),
+        ("", None),
+        ("4.1GB", 4_100_000_000),
+        (".5 gib", 1 << 29),
+    ],
 )
 def test_size_accepts_common_units(text: str, size_bytes: int | None) -> None:
     assert load({}, {"Z4_PEER_ID": "p", "Z4_DISK_RESERVE": text}).disk_reserve == size_bytes

@@ -19,6 +19,7 @@ def test_file_sets_the_same_values_as_the_environment(tmp_path, line_end, encodi
         "Z4_TAGS=",
         "Z4_ENDPOINT=peer1:6355",
         'OTHER="$HOME"',
+        "export LANG=C",
     ]
     file = tmp_path / "z4.env"
     file.write_bytes(line_end.join(lines).encode(encoding))
@@ -34,10 +35,18 @@ def test_suffix_may_have_capitals(tmp_path):
     assert data_directories({"config": file}, {}) == (Path("/db"), Path("/log"))
 
 
+def test_error_explains_that_another_suffix_means_toml(tmp_path):
+    file = tmp_path / "z4.env.production"
+    file.write_text("Z4_PEER_ID=peer1\n")
+    with pytest.raises(ConfigError, match=r"invalid TOML: .* ends in \.env"):
+        load({"config": file}, {})
+
+
 @pytest.mark.parametrize(
     ("line", "cause"),
     [
-        ("export Z4_DB_DATA_DIR=/db", "line 2"),
+        ("export Z4_DB_DATA_DIR=/db", "line 2: remove the word export"),
+        ("Z4_DB_DATA_DIR=~/db", "a leading ~"),
         ("Z4_DB_DATA_DIR=/db # the state", "line 2"),
         ("Z4_DB_DATA_DIR=$HOME/db", "line 2"),
         ('Z4_DB_DATA_DIR="/db', "line 2"),

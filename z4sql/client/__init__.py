@@ -7,8 +7,9 @@ which finds the leader and retries. Names are imported on first use, so a progra
 with `Client` loads neither gRPC nor the worker.
 
 This package is also distributed without the server, as ``z4sql-client``. It may therefore import only
-`z4sql.model`, `z4sql.patterns`, `z4sql.proto`, `z4sql.times`, `z4sql.urls`, `z4sql.user_files`,
-`z4sql.versions`, grpcio, protobuf, pydantic for typed values and, if it is installed, OpenTelemetry.
+`z4sql.model`, `z4sql.patterns`, `z4sql.proto`, `z4sql.sizes`, `z4sql.times`, `z4sql.urls`,
+`z4sql.user_files`, `z4sql.versions`, grpcio, protobuf, pydantic for typed values and, if it is installed,
+OpenTelemetry.
 
 Importing this package sets ``GRPC_ENABLE_FORK_SUPPORT=0`` in the environment unless the variable is set.
 """

@@ -27,8 +27,11 @@ def parse_variables(text: str, prefix: str) -> dict[str, str]:
             continue
 
         # The values of other programs may have any syntax.
-        if re.match(r"\w+\s*=", line) and not line.startswith(prefix):
+        start = re.match(r"(?P<export>export\s+)?(?P<name>\w+)\s*=", line)
+        if start and not start["name"].startswith(prefix):
             continue
+        if start and start["export"]:
+            raise ValueError(f"line {number}: remove the word export, because systemd ignores such a line")
 
         match = _ASSIGNMENT.fullmatch(line)
         if match is None:

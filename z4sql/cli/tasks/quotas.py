@@ -19,6 +19,7 @@ from z4sql.cli.base.parser import (
     parse_optional_count,
     read_namespace,
 )
+from z4sql.sizes import parse_size
 
 if TYPE_CHECKING:
     from z4sql.client import Quota
@@ -89,8 +90,6 @@ def add(commands: Commands) -> None:
 
 
 def _parse_size(text: str) -> int | None:
-    from z4sql.server.config import parse_size
-
     try:
         return None if text == "none" else parse_size(text)
     except ValueError:

@@ -261,7 +261,7 @@ class Replica:
         deadline = self.core.deadline()
         if self._apply_by is not None and self._apply_by < deadline:
             deadline = self._apply_by
-        if self._pending.orphans or self._reads.by_age:
+        if self._pending.orphans or self._reads.by_timeout:
             for timeout_at in (self._pending.timeout_at(), self._reads.timeout_at()):
                 if timeout_at is not None and timeout_at < deadline:
                     deadline = timeout_at
@@ -333,11 +333,11 @@ class Replica:
         entry_id = self.core.change_membership(change, based_on)
         self._pending.add(PendingEntry(entry_id.index, entry_id.term, dones=(), change_done=done))
 
-    def read(self, done: ReadDone) -> None:
+    def read(self, done: ReadDone, min_wait_us: int = 0) -> None:
         """Start a linearizable read, and call ``done`` when the state machine is safe to read. Thesis §6.4.
 
         This works on any replica. A follower requests a read index from the leader, and waits until it has
-        applied that index.
+        applied that index. Neither wait times out before ``min_wait_us`` has passed.
 
         Raises:
             ReadFailed: If the replica has stopped.
@@ -345,7 +345,7 @@ class Replica:
         """
         if self._stopped:
             raise ReadFailed("the replica stopped")
-        self._reads.add(done)
+        self._reads.add(done, min_wait_us)
 
     def transfer_leadership(self, target: NodeId) -> None:
         """Start transferring leadership to ``target``.
@@ -1014,7 +1014,6 @@ class _ReadBatch:
     """The linearizable reads that arrived in one loop iteration. The leader confirms them together."""
 
     dones: Sequence[ReadDone]
-    timeout_at: Instant
     id: int = 0
     is_completed: bool = False
 
@@ -1031,6 +1030,8 @@ class ReadTable:
 
         # A read moves from `arriving` to `_unconfirmed`, and then to `_confirmed`.
         self.arriving: list[ReadDone] = []
+        self._arriving_wait_us = 0
+        """The longest wait that one of the arriving reads has requested."""
         self._unconfirmed: dict[int, _ReadBatch] = {}
         self._confirmed: list[tuple[Index, int, _ReadBatch]] = []
         """The confirmed batches of reads that wait for their read index to be applied.
@@ -1040,12 +1041,12 @@ class ReadTable:
         """
         self._confirmed_count = 0
 
-        self.by_age: deque[_ReadBatch] = deque()
-        """The started batches, oldest first. A completed batch remains until `timeout_at` discards it."""
+        self.by_timeout: list[tuple[Instant, int, _ReadBatch]] = []
+        """A min-heap of (timeout, id, batch). A completed batch remains until `timeout_at` discards it."""
         self.count = 0
         """The number of reads that have not completed."""
 
-    def add(self, done: ReadDone) -> None:
+    def add(self, done: ReadDone, min_wait_us: int) -> None:
         """Add a read, to be started by the next call of `start_request`.
 
         Raises:
@@ -1055,20 +1056,24 @@ class ReadTable:
             raise Busy(f"too many reads ({self.count}) are waiting for confirmation; retry after a delay")
         self.count += 1
         self.arriving.append(done)
+        self._arriving_wait_us = max(self._arriving_wait_us, min_wait_us)
 
-    def start_request(self, read: Callable[[], int], now: Instant) -> None:
+    def start_request(self, read: Callable[[int], int], now: Instant) -> None:
         """Call ``read`` to request one confirmation for all reads that arrived since the last call."""
-        batch = _ReadBatch(self.arriving, Instant(now + self._wait_us))
+        batch = _ReadBatch(self.arriving)
+        min_wait_us = self._arriving_wait_us
         self.arriving = []
+        self._arriving_wait_us = 0
 
         try:
-            batch.id = read()
+            batch.id = read(min_wait_us)
         except RaftError as error:
             self._finish(batch, error)
             return
 
         self._unconfirmed[batch.id] = batch
-        self.by_age.append(batch)
+        timeout_at = Instant(now + max(self._wait_us, min_wait_us))
+        heappush(self.by_timeout, (timeout_at, batch.id, batch))
 
     def confirmed(self, id: int, index: Index) -> None:
         """Record the read index of the request ``id``. Its reads complete once that index is applied."""
@@ -1094,18 +1099,20 @@ class ReadTable:
             self._finish(batch, applied)
 
     def timeout_at(self) -> Instant | None:
-        """Return the time at which the oldest pending read times out, or None if there is none."""
-        by_age = self.by_age
-        while by_age and by_age[0].is_completed:
-            by_age.popleft()
-        return by_age[0].timeout_at if by_age else None
+        """Return the time at which the next pending read times out, or None if there is none."""
+        while self.by_timeout:
+            timeout_at, _, batch = self.by_timeout[0]
+            if not batch.is_completed:
+                return timeout_at
+            heappop(self.by_timeout)
+        return None
 
     def expire(self, now: Instant) -> None:
         """Fail the reads that have timed out, so that a lost message cannot block a client forever."""
         timeout_at = self.timeout_at()
         while timeout_at is not None and timeout_at <= now:
             # A batch that is already confirmed stays in the heap, and `_finish` ignores it later.
-            batch = self.by_age.popleft()
+            _, _, batch = heappop(self.by_timeout)
             self._unconfirmed.pop(batch.id, None)
             self._finish(batch, ReadFailed("the read timed out before a leader confirmed it"))
             timeout_at = self.timeout_at()
@@ -1114,13 +1121,13 @@ class ReadTable:
         """Fail all pending reads, because the replica is stopping."""
         batches = list(self._unconfirmed.values())
         batches += [batch for _, _, batch in self._confirmed]
-        batches.append(_ReadBatch(self.arriving, Instant(0)))
+        batches.append(_ReadBatch(self.arriving))
 
         # Empty the table first, because a callback may call the replica again.
         self.arriving = []
         self._unconfirmed.clear()
         self._confirmed.clear()
-        self.by_age.clear()
+        self.by_timeout.clear()
 
         for batch in batches:
             self._finish(batch, ReadFailed("the replica stopped"))

@@ -87,8 +87,7 @@ class Follower:
                 raft.out.messages_after_persist.append(acknowledgement)
 
         if raft.forwarded_reads.count and raft.leader:
-            deadline = Instant(raft.now + raft.config.election_timeout_us)
-            request = raft.forwarded_reads.start_request(deadline)
+            request = raft.forwarded_reads.start_request(raft.now)
             if request is not None:
                 # `reply` also sends requests. It makes a message wait for a durable term and vote.
                 raft.reply(ReadRequest(*raft.route_to(raft.leader), request))

@@ -353,10 +353,11 @@ class RaftCore:
         """
         self._require_leader().transfer(target)
 
-    def read(self) -> int:
+    def read(self, min_wait_us: int = 0) -> int:
         """Start a linearizable read, and return its id.
 
-        The id is later reported in ``Ready.reads`` or ``Ready.failed_reads``.
+        The id is later reported in ``Ready.reads`` or ``Ready.failed_reads``. A follower waits for the
+        leader's reply for one election timeout, or for ``min_wait_us`` if that is longer.
 
         Raises:
             NotLeader: If no leader is known.
@@ -376,7 +377,7 @@ class RaftCore:
         if isinstance(role, Leader):
             role.read(PendingRead(LOCAL, self._next_read))
         else:
-            forwarded.add(self._next_read)
+            forwarded.add(self._next_read, max(min_wait_us, self.state.config.election_timeout_us))
         return self._next_read
 
     def _require_leader(self) -> Leader:

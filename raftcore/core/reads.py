@@ -133,8 +133,10 @@ class ForwardedReads:
         self.count = 0
         """The number of reads that are unsent or wait for the leader's reply."""
         self._unsent: list[int] = []
+        self._unsent_timeout_us = 0
+        """The longest timeout among the unsent reads."""
         self._in_flight: dict[int, tuple[Instant, list[int]]] = {}
-        """The deadline and the read ids of each request that was sent, by request id, oldest first."""
+        """The deadline and the read ids of each request that was sent, by request id."""
 
     @property
     def is_full(self) -> bool:
@@ -142,17 +144,16 @@ class ForwardedReads:
 
     @property
     def deadline(self) -> Instant | None:
-        """The time at which the oldest pending request times out, or None if there is none."""
-        for deadline, _ in self._in_flight.values():
-            return deadline
-        return None
+        """The time at which the next pending request times out, or None if there is none."""
+        return min((deadline for deadline, _ in self._in_flight.values()), default=None)
 
-    def add(self, id: int) -> None:
+    def add(self, id: int, timeout_us: int) -> None:
         self._unsent.append(id)
+        self._unsent_timeout_us = max(self._unsent_timeout_us, timeout_us)
         self.count += 1
 
-    def start_request(self, deadline: Instant) -> int | None:
-        """Group all new reads into one request that times out at ``deadline``.
+    def start_request(self, now: Instant) -> int | None:
+        """Group all new reads into one request, which has the longest of their timeouts.
 
         Returns:
             The id of the request to send to the leader, or None if there are no new reads.
@@ -161,8 +162,10 @@ class ForwardedReads:
             return None
 
         self._next_request += 1
+        deadline = Instant(now + self._unsent_timeout_us)
         self._in_flight[self._next_request] = (deadline, self._unsent)
         self._unsent = []
+        self._unsent_timeout_us = 0
         return self._next_request
 
     def complete_request(self, request: int) -> list[int]:
@@ -191,5 +194,6 @@ class ForwardedReads:
 
         self._in_flight.clear()
         self._unsent = []
+        self._unsent_timeout_us = 0
         self.count = 0
         return failed

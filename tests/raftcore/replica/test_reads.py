@@ -38,7 +38,7 @@ def test_concurrent_reads_share_one_confirmation() -> None:
     cluster.elect(1)
     requests = []
     original = cluster[1].core.read
-    cluster[1].core.read = lambda **_: requests.append(1) or original()  # type: ignore[method-assign,func-returns-value]
+    cluster[1].core.read = lambda _min_wait_us: requests.append(1) or original()  # type: ignore[method-assign,func-returns-value]
     for n in range(50):
         cluster[1].read(calls.done(n))
     cluster.settle()
@@ -72,6 +72,35 @@ def test_read_times_out_when_its_reply_is_lost() -> None:
     assert cluster[2].deadline() <= cluster.now + 50_000
     cluster.pass_time(50_000, 2)
     assert calls.kinds() == {"read": "ReadFailed"}
+    assert cluster[2].status().pending_reads == 0
+
+
+def test_read_with_a_longer_wait_outlasts_a_slow_reply_and_delays_no_other_timeout() -> None:
+    cluster, calls = ReplicaGroup(3), Calls()
+    cluster.elect(1)
+    replies = []
+
+    def withhold_reply(message):
+        if isinstance(message, ReadReply):
+            replies.append(message)
+        return isinstance(message, ReadReply)
+
+    cluster.drops = withhold_reply
+    for name, min_wait_us in (("answered", 10_000_000), ("lost", 10_000_000), ("ordinary", 0)):
+        cluster[2].read(calls.done(name), min_wait_us)
+        cluster.settle()
+
+    def pass_seconds(seconds):
+        for _ in range(10 * seconds):
+            cluster.pass_time(100_000, 1, 2, 3)
+
+    pass_seconds(9)
+    assert calls.kinds() == {"ordinary": "ReadFailed"}
+
+    cluster[2].step(replies[0])
+    pass_seconds(2)
+    assert calls.outcomes["answered"] == cluster[2].state.applied
+    assert calls.kinds()["lost"] == "ReadFailed"
     assert cluster[2].status().pending_reads == 0
 
 

@@ -34,7 +34,6 @@ def query_dicts(cluster: TestCluster, sql: str, *arguments: object) -> list[dict
         connect(cluster.sql_port) as connection,
         connection.cursor(pymysql.cursors.DictCursor) as cursor,
     ):
-        cursor.execute("SET z4_consistency = 'linearizable'")
         cursor.execute(sql, arguments)
         return list(cursor.fetchall())
 

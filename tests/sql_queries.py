@@ -24,7 +24,6 @@ def connect(port: int, user: str = "root", password: str = "") -> pymysql.Connec
 def query(port: int, sql: str, *arguments: object) -> list[Row]:
     """Return the rows of a linearizable query, which sees every write that the test has completed."""
     with connect(port) as connection, connection.cursor() as cursor:
-        cursor.execute("SET z4_consistency = 'linearizable'")
         cursor.execute(sql, arguments or None)
         return list(cursor.fetchall())
 

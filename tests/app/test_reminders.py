@@ -101,7 +101,7 @@ def execute_statements(cluster: TestCluster, *statements: str) -> list[tuple[Any
         return None
 
     with wait_for(connect, "the SQL port") as connection, connection.cursor() as cursor:
-        for statement in filter(str.strip, ("SET z4_consistency = 'linearizable'", *statements)):
+        for statement in filter(str.strip, statements):
             wait_for(partial(try_execute, cursor, statement), "the SQL replica")
         return list(cursor.fetchall())
 

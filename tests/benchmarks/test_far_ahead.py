@@ -2,9 +2,7 @@
 
 import asyncio
 from dataclasses import replace
-from functools import partial
 
-import pymysql
 import pytest
 
 from benchmarks.far_ahead import phases
@@ -24,9 +22,6 @@ async def test_run_passes_its_checks_until_tasks_are_changed_behind_the_ledger(
 ) -> None:
     monkeypatch.setattr(phases, "_MINUTE_S", PLAN.steady_s / 7)
     monkeypatch.setattr(phases, "_MAX_CAPACITY_STEPS", 1)
-    # The load is so small that a follower may still lack the searched tasks when it ends.
-    connect = partial(pymysql.connect, init_command="SET SESSION z4_consistency = 'linearizable'")
-    monkeypatch.setattr(pymysql, "connect", connect)
     async with start_z4() as system:
         run = Run("z4", system, PLAN)
         report = Report()

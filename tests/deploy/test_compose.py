@@ -80,7 +80,6 @@ def select_ids(port: int, namespace: str) -> list[str] | None:
         pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4") as connection,
         connection.cursor() as cursor,
     ):
-        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute(
             "SELECT id FROM tasks WHERE namespace = %s AND deliver_at BETWEEN '2020-01-01' AND '2100-01-01'",
             [namespace],

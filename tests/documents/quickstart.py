@@ -114,7 +114,6 @@ class Quickstart:
                 pymysql.connect(host="127.0.0.1", port=self.sql_port, user="root", database="z4") as database,
                 database.cursor() as cursor,
             ):
-                cursor.execute("SET z4_consistency = 'linearizable'")
                 return run_statement(cursor, query.strip())
             return None
 

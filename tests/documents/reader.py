@@ -262,9 +262,7 @@ class Reader:
                 return pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4", conv=encoders)
             return None
 
-        cursor = self._resources.enter_context(wait_for(connect, "the SQL port")).cursor()
-        cursor.execute("SET z4_consistency = 'linearizable'")
-        return cursor
+        return self._resources.enter_context(wait_for(connect, "the SQL port")).cursor()
 
     def _query(self, script: str, is_vertical: bool) -> Outcome:
         lines: list[str] = []

@@ -208,7 +208,6 @@ def test_stubs_write_through_a_follower_when_the_first_address_is_down(
         pymysql.connect(host="127.0.0.1", port=follower.ports.sql, user="root", database="z4") as connection,
         connection.cursor() as cursor,
     ):
-        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         wait_for(lambda: try_execute(cursor, FIND), "the SQL replica")
         ((key, state, deliver_at),) = cursor.fetchall()
         assert (key, state, f"{deliver_at}+00:00\n") == ("welcome-ada", "scheduled", moved_to)

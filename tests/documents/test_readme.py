@@ -95,7 +95,6 @@ class Terminal:
     def query(self, statement: str) -> str:
         with pymysql.connect(host="127.0.0.1", port=self.sql_port, user="root", database="z4") as connection:
             cursor = connection.cursor()
-            cursor.execute("SET z4_consistency = 'linearizable'")
             return run_statement(cursor, statement)
 
 

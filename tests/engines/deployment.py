@@ -176,7 +176,6 @@ class Deployment:
         try:
             for cluster in self._clusters.values():
                 with pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="test") as connection:
-                    connection.query("SET SESSION z4_consistency = 'linearizable'")
                     connection.query("SELECT count(*) FROM z4.namespaces")
         except pymysql.Error:
             return False

@@ -132,7 +132,7 @@ class CountedCluster(TestCluster):
         """Execute statements linearizably, and return the rows of the last one."""
         with pymysql.connect(host="127.0.0.1", port=self.sql_port, user="root", database="z4") as connection:
             cursor = connection.cursor()
-            for statement in ["SET z4_consistency = 'linearizable'", *statements.strip("; \n").split(";")]:
+            for statement in statements.strip("; \n").split(";"):
                 cursor.execute(statement)
             return cursor.fetchall()
 

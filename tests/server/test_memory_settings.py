@@ -37,7 +37,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
 def query_value(peer: PeerProcess, sql: str) -> object:
     with pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4") as connection:
         cursor = connection.cursor()
-        cursor.execute("SET z4_consistency = 'linearizable', max_execution_time = 0")
+        cursor.execute("SET max_execution_time = 0")
         cursor.execute(sql)
         return cursor.fetchall()[0][0]
 

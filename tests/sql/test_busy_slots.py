@@ -85,7 +85,7 @@ async def port(tmp_path: Path) -> AsyncIterator[int]:
         supervisor,
     ):
         peer.add([NewTask("n", {}, b"", us("2022-04-16")) for _ in range(TASK_COUNT)])
-        assert await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", COUNT) == [(TASK_COUNT,)]
+        assert await run_sql(supervisor.port, COUNT) == [(TASK_COUNT,)]
         yield supervisor.port
 
 

@@ -110,7 +110,6 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
             client.create_many([NewTask("n", delay=86_400)] * TASK_COUNT)
 
         with connect(peer.ports.sql) as bystander:
-            query(bystander, "SET z4_consistency = 'linearizable'")
             (pid,) = children_of(peer.pid or 0)
             running = Server(peer.ports.sql, pid, peer.log, bystander)
             running.check_bystander()

@@ -54,7 +54,6 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
                 for number in range(TASKS)
             )
         with connected(peer.ports.sql) as connection:
-            one(connection, "SET SESSION z4_consistency = 'linearizable'")
             bound = "namespace = 'many' AND deliver_at > '2022-01-01'"
             assert one(connection, f"SELECT COUNT(*) FROM tasks WHERE {bound}") == TASKS
         yield peer.ports.sql

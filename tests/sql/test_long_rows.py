@@ -76,7 +76,7 @@ def add_finished_tasks(peer: FeedingPeer, tasks: list[NewTask], result: bytes) -
 async def count_rows(port: int, sql: str, time_zone: str = "+00:00") -> int:
     def read() -> int:
         with connect(port) as connection, connection.cursor(SSCursor) as cursor:
-            cursor.execute("SET z4_consistency = 'linearizable', time_zone = %s", [time_zone])
+            cursor.execute("SET time_zone = %s", [time_zone])
             cursor.execute(sql)
             return sum(1 for _ in cursor)
 

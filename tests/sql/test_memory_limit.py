@@ -186,7 +186,7 @@ async def prepare(peer: FeedingPeer, supervisor: SqlSupervisor) -> tuple[Server,
     assert supervisor.process_id is not None
     server, other = (Server(supervisor.port, supervisor.process_id) for _ in range(2))
     for sql in (
-        "SET z4_consistency = 'linearizable', max_execution_time = 0, @big = REPEAT('a', 1000000)",
+        "SET max_execution_time = 0, @big = REPEAT('a', 1000000)",
         f"PREPARE wide FROM 'SELECT {many('?', 2000)}'",
         SMALL_AGGREGATE,
     ):
@@ -283,7 +283,7 @@ async def test_payloads_may_add_up_to_more_than_memory_limit(tmp_path: Path) -> 
     async with sql_process(tmp_path) as (peer, supervisor):
         assert supervisor.process_id is not None
         server = Server(supervisor.port, supervisor.process_id)
-        await server.run("SET z4_consistency = 'linearizable', max_execution_time = 0")
+        await server.run("SET max_execution_time = 0")
         for _ in range(200):
             peer.add([NewTask("n", payload=b"a" * 100_000, deliver_at_us=1 << 50)] * 30)
             await server.run(f"SELECT id FROM {TASKS} LIMIT 1")  # Waits for the copy.

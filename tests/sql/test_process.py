@@ -84,8 +84,7 @@ def fill(peer: FeedingPeer) -> str:
 async def test_bounded_query_succeeds_and_unbounded_queries_are_rejected(tmp_path: Path) -> None:
     async with sql_process(tmp_path) as (peer, supervisor):
         task_id = fill(peer)
-        linearizable = "SET SESSION z4_consistency = 'linearizable'"
-        (row,) = await run_sql(supervisor.port, linearizable, QUESTION)
+        (row,) = await run_sql(supervisor.port, QUESTION)
         assert row[:5] == (
             "welcome_emails",
             task_id,
@@ -108,8 +107,7 @@ async def test_bounded_query_succeeds_and_unbounded_queries_are_rejected(tmp_pat
 async def test_preview_is_allowed_up_to_the_configured_limit(tmp_path: Path) -> None:
     async with sql_process(tmp_path, preview_rows=1) as (peer, supervisor):
         fill(peer)
-        current = "SET z4_consistency = 'linearizable'"
-        assert len(await run_sql(supervisor.port, current, "SELECT * FROM tasks LIMIT 1")) == 1
+        assert len(await run_sql(supervisor.port, "SELECT * FROM tasks LIMIT 1")) == 1
         with pytest.raises(pymysql.MySQLError) as caught:
             await run_sql(supervisor.port, "SELECT * FROM tasks LIMIT 2")
         assert caught.value.args[0] == 1104
@@ -121,7 +119,7 @@ async def test_the_copy_follows_what_the_peer_applies(tmp_path: Path) -> None:
         count = "SELECT COUNT(*) FROM tasks WHERE namespace = 'n' AND deliver_at >= '2022-01-01'"
         for expected in (1, 2, 3):
             peer.add([NewTask("n", deliver_at_us=DAY)])
-            found = await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", count)
+            found = await run_sql(supervisor.port, count)
             assert found == [(expected,)]
 
 
@@ -216,14 +214,14 @@ async def test_frozen_process_and_one_that_ignores_a_timeout_are_restarted(
 async def test_killed_process_is_restarted_without_affecting_the_peer(tmp_path: Path) -> None:
     async with sql_process(tmp_path) as (peer, supervisor):
         fill(peer)
-        assert len(await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
+        assert len(await run_sql(supervisor.port, QUESTION)) == 1
         for restarts in (1, 2):
             former = supervisor.process_id
             assert former is not None
             os.kill(former, signal.SIGKILL)
             await until(lambda: not supervisor.running)
             # The client connects while no process is ready, and must wait instead of being refused.
-            assert len(await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
+            assert len(await run_sql(supervisor.port, QUESTION)) == 1
             await until(lambda restarts=restarts: supervisor.restarts == restarts and supervisor.running)
             assert supervisor.process_id != former
         assert len(list((tmp_path / "sql").iterdir())) == 1, "the replicas of killed processes are deleted"

@@ -167,6 +167,5 @@ def test_archiver_ignores_forged_records_that_a_peer_has_stored(tmp_path: Path) 
             pymysql.connect(host="127.0.0.1", port=peer.ports.sql, database="z4") as sql,
             sql.cursor() as cursor,
         ):
-            cursor.execute("SET SESSION z4_consistency = 'linearizable'")
             cursor.execute("SELECT archive FROM namespaces WHERE name = 'secret'")
             assert cursor.fetchall() == (("s3://bucket/x?region=eu",),)

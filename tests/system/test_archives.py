@@ -362,7 +362,6 @@ def test_tasks_are_exported_and_archived_from_the_command_line(tmp_path: Path) -
             pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as database,
             database.cursor() as cursor,
         ):
-            cursor.execute("SET SESSION z4_consistency = 'linearizable'")
             cursor.execute(
                 "SELECT archive, archived_until FROM namespaces WHERE name IN ('mail', 'new') ORDER BY name"
             )

@@ -61,7 +61,6 @@ def rows(peer: PeerProcess, table: str) -> list[tuple[object, ...]]:
         pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4") as connection,
         connection.cursor() as cursor,
     ):
-        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         bounds = "deliver_at BETWEEN '2000-01-01' AND '2100-01-01'"
         rest = "ORDER BY at" if table == "changes" else f"AND {bounds} ORDER BY id"
         cursor.execute(f"SELECT {columns} FROM {table} WHERE namespace = 'mail' {rest}")  # noqa: S608

@@ -36,7 +36,7 @@ def query_at_cluster_time(
         cursor = connection.cursor()
         # NOW() does not follow the test cluster's clock.
         now = cluster.clock.now() + ahead
-        cursor.execute("SET z4_consistency = 'linearizable', timestamp = %s", [int(now.timestamp())])
+        cursor.execute("SET timestamp = %s", [int(now.timestamp())])
         cursor.execute(sql, arguments)
         return list(cursor)
 

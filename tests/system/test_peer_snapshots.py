@@ -85,8 +85,6 @@ def test_suspended_peer_installs_a_snapshot_and_open_sql_connections_see_it(
             client.create("n")
     connection = pymysql.connect(host="127.0.0.1", port=still.ports.sql, user="root", database="z4")
     with connection:
-        with connection.cursor() as cursor:
-            cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         assert count(connection) == 10
         # The peer has already installed a snapshot if the log was compacted before it joined.
         installed = len(events(still, "snapshot_installed"))

@@ -17,6 +17,7 @@ from tests.sql_queries import connect, query, query_replica, wait_for_first_repl
 from tests.system.support.peers import FaultyCluster, FaultyPeer, read_leader_name
 from tests.system.support.releases import run_source, source_of
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
+from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import Client, InvalidArgument, Unavailable, WaitTimeout
 from z4sql.client.transports.grpc import decode_failure
 from z4sql.proto import z4_pb2 as pb
@@ -30,6 +31,14 @@ MAX_LAG_MS = 10_000
 CATCH_UP_TIMEOUT_S = 2
 """The timeout of the calls that are expected to fail, which wait for that long."""
 COUNT = "SELECT COUNT(*) FROM all_tasks WHERE namespace = 'mail'"
+RECENT = "SET z4_consistency = 'recent'"
+CHOICES_OF_RECENT = [
+    RECENT,
+    # Connector/J sends this for `sessionVariables=z4_consistency='recent'`.
+    "SET z4_consistency='recent'",
+    # Grafana's driver sends this for the session timezone `+00:00', z4_consistency='recent`.
+    "SET time_zone = '+00:00', z4_consistency='recent'",
+]
 READ_RPCS = [rpc for rpc in Rpc if "linearizable" in get_request_type(rpc).DESCRIPTOR.fields_by_name]
 
 
@@ -71,8 +80,9 @@ def request_json(peer, path, body=None):
         return response.status, response.headers, json.load(response)
 
 
-def query_by_default(peer, sql, timeout_s=HANG_TIMEOUT_S):
+def query_by_default(peer, sql, timeout_s=HANG_TIMEOUT_S, first_statement="DO 0"):
     with connect(peer.ports.sql) as connection, connection.cursor() as cursor:
+        cursor.execute(first_statement)
         cursor.execute("SET max_execution_time = %s", (timeout_s * 1000,))
         cursor.execute(sql)
         return list(cursor.fetchall())
@@ -141,10 +151,10 @@ def test_read_rpc_fails_unless_it_allows_stale_data(outage, rpc):
     ],
 )
 def test_query_fails_unless_its_consistency_is_local(outage, sql):
-    # The second attempt finds the statement in the cache.
-    for _ in range(2):
+    # The later attempts find the statement in the cache.
+    for first_statement in ("DO 0", "DO 0", RECENT):
         with pytest.raises(pymysql.OperationalError) as raised:
-            query_by_default(outage.stale, sql, timeout_s=EXPIRING_TIMEOUT_S)
+            query_by_default(outage.stale, sql, EXPIRING_TIMEOUT_S, first_statement)
         code, message = raised.value.args
         assert code == 1205
         assert " behind" in message and "z4_consistency = 'local'" in message
@@ -366,6 +376,46 @@ def test_failover_fails_no_read_and_a_healed_peer_catches_up(tmp_path):
             waiting = threads.submit(count_tasks)
             set_faults(follower)
             assert waiting.result() == 2
+
+
+@pytest.mark.expensive
+def test_query_outlasts_a_slow_link_and_a_failover_and_recent_needs_no_leader(tmp_path):
+    with FaultyCluster(tmp_path, sql=True) as cluster:
+        reader = cluster.members[-1]
+        for peer in cluster.others(reader):
+            peer.environment["Z4_SQL_ENABLED"] = "false"
+        start_cluster(cluster)
+        wait_for_first_replica(reader)
+        leader = cluster.leader()
+        if leader is reader:
+            leader.kill()
+            leader = cluster.leader(cluster.others(reader))
+            cluster.revive()
+            wait_for(lambda: is_serving_sql(reader.ports.sql), "the SQL port")
+
+        with Client(leader.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+            client.create("mail")
+            assert query_by_default(reader, COUNT) == [(1,)]
+
+            # The round trip is longer than the election timeout, after which an ordinary read fails.
+            for delay_ms in (600, 1_200):
+                set_faults(reader, member_id=reader.name, delay_ms=delay_ms)
+                client.create("mail")
+                count = len(list(client.list("mail", linearizable=True)))
+                assert request_json(reader, "/v1/sql", {"query": COUNT})[2]["rows"] == [[count]]
+            set_faults(reader)
+            assert query_by_default(reader, COUNT) == [(3,)]
+
+        leader.kill()
+        assert query_by_default(reader, COUNT) == [(3,)]
+
+        for peer in cluster.others(reader):
+            if peer is not leader:
+                peer.kill()
+        for first_statement in CHOICES_OF_RECENT:
+            assert query_by_default(reader, COUNT, first_statement=first_statement) == [(3,)]
+        with pytest.raises(pymysql.OperationalError, match="read the old data"):
+            query_by_default(reader, COUNT, EXPIRING_TIMEOUT_S)
 
 
 def test_peer_that_is_added_again_serves_no_read_from_its_incomplete_replica(tmp_path):

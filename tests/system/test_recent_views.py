@@ -64,9 +64,7 @@ def test_statement_shows_every_stored_task_with_its_metadata_a_week_later(cluste
     with pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection:
         cursor = connection.cursor()
         # NOW() does not follow the test cluster's clock.
-        cursor.execute(
-            "SET z4_consistency = 'linearizable', timestamp = %s", [int(cluster.clock.now().timestamp())]
-        )
+        cursor.execute("SET timestamp = %s", [int(cluster.clock.now().timestamp())])
         assert not cursor.execute("SELECT error FROM recent_failures WHERE namespace = 'refund'")
         cursor.execute(FIND_TASKS.format(value="Bob"))
         names = ["refund", *["remind"] * 10, "receipt"]

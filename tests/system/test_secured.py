@@ -423,7 +423,6 @@ def test_peer_port_requires_a_certificate_from_the_cluster_ca(secured: Secured, 
 
 def test_sql_denies_queries_on_namespaces_without_permission(secured: Secured) -> None:
     with secured.sql("grafana", "seen", peer=1) as connection, connection.cursor() as cursor:
-        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         query = "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '2020-01-01'"
         cursor.execute(query, ("mail_out",))
         assert cursor.fetchone()[0] >= 0
@@ -472,7 +471,6 @@ def _rows_about(connection: pymysql.Connection, namespace: str) -> Counter[str]:
     """Return the number of rows that mention `namespace` in each small table that lists namespaces."""
     found: Counter[str] = Counter()
     with connection.cursor() as cursor:
-        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute("SHOW TABLES")
         tables = {name for (name,) in cursor.fetchall()} - {
             "search",

@@ -56,7 +56,6 @@ def leader_of(cluster: LocalCluster, among: list[PeerProcess]) -> PeerProcess:
 def count(peer: PeerProcess, namespace: str) -> int:
     connection = pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4")
     with connection, connection.cursor() as cursor:
-        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute(COUNT, (namespace,))
         row = cursor.fetchone()
         assert row is not None

@@ -114,7 +114,7 @@ class StatementContext:
     found_rows: int = 0
     row_count: int = -1
     limits: ResourceLimits = ResourceLimits()
-    consistency: Consistency = Consistency.RECENT
+    consistency: Consistency = Consistency.LINEARIZABLE
     grant: Grant = EVERYTHING
     """The user's permissions, which determine the rows that are visible."""
     position: ReplicaPosition = NO_REPLICA

@@ -59,7 +59,6 @@ def test_dev_serves_the_printed_addresses_and_deletes_its_data(monkeypatch: pyte
         port = int(re.findall(r"-P (\d+)", banner["SQL"])[0])
         with pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4") as connection:
             cursor = connection.cursor()
-            cursor.execute("SET z4_consistency = 'linearizable'")
             cursor.execute("SELECT payload_json->>'$.user.email' FROM due_next")
             assert cursor.fetchall() == (("a@b.c",),)
         with Client(rpc_timeout=HANG_TIMEOUT_S) as client:

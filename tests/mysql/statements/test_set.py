@@ -20,13 +20,13 @@ async def context_after(*statements: str, query: str = "SELECT id FROM tasks") -
 async def test_context_follows_the_session() -> None:
     context = await context_after(
         "SET sql_select_limit = 5, max_execution_time = 1500, time_zone = '+05:30'",
-        "SET z4_consistency = 'linearizable', @limit := 3",
+        "SET z4_consistency = 'recent', @limit := 3",
         "SET sql_mode = 'ONLY_FULL_GROUP_BY'",
     )
     assert context.limits.select_limit == 5
     assert context.limits.execution_time_ms == 1500
     assert context.time_zone.utcoffset(None) == timedelta(hours=5, minutes=30)
-    assert context.consistency is Consistency.LINEARIZABLE
+    assert context.consistency is Consistency.RECENT
     assert context.user_variables == {"limit": 3}
     assert context.sql_mode == {"ONLY_FULL_GROUP_BY"}
     assert context.wall_us == NOW_US
@@ -37,7 +37,7 @@ async def test_statement_context_has_expected_defaults() -> None:
     context = await context_after()
     assert context.limits.select_limit is None
     assert context.limits.execution_time_ms == 30_000
-    assert context.consistency is Consistency.RECENT
+    assert context.consistency is Consistency.LINEARIZABLE
     assert context.variable is not None and context.variable("version") == "9.7.4-z4"
     assert context.database == "z4"
 

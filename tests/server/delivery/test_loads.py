@@ -171,7 +171,6 @@ def test_metrics_count_sql_connections_statements_and_rows(cluster: LocalCluster
         client.create_many(NewTask("read", deliver_at=datetime(2099, 1, 1, tzinfo=UTC)) for _ in range(3))
     connection = pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4")
     with connection, connection.cursor() as cursor:
-        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute("SELECT 1")
         cursor.execute("SELECT id FROM tasks WHERE namespace = 'read' AND deliver_at >= '2022-01-01'")
         assert len(cursor.fetchall()) == 3

@@ -77,7 +77,7 @@ def test_edge_times_are_the_same_in_the_api_and_in_sql(peer: PeerProcess, namesp
     assert [task.deliver_at for task in page.tasks] == [stamp(at) for at in EDGES]
     connection = pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4")
     with connection, connection.cursor() as cursor:
-        cursor.execute("SET SESSION z4_consistency = 'linearizable', time_zone = '+00:00'")
+        cursor.execute("SET SESSION time_zone = '+00:00'")
         cursor.execute(
             "SELECT id, deliver_at FROM tasks WHERE namespace = %s"
             " AND deliver_at BETWEEN '1970-01-01' AND '9999-12-31 23:59:59.999999' ORDER BY deliver_at",

@@ -70,7 +70,6 @@ def test_rows_columns_and_warnings_are_returned_as_json(port: int) -> None:
             "COUNT(*) AS n, CAST('2026-01-02 03:04:05' AS DATETIME) AS at, CAST('x' AS SIGNED) AS warned "
             f"FROM tasks WHERE namespace = ? AND {TODAY} GROUP BY namespace, payload",
             "params": ["mail_a"],
-            "consistency": "linearizable",
         },
         as_user(READER),
     )
@@ -84,7 +83,7 @@ def test_rows_columns_and_warnings_are_returned_as_json(port: int) -> None:
 
 def test_result_is_truncated_at_max_rows(port: int) -> None:
     query = {"query": f"SELECT id FROM tasks WHERE namespace = 'mail_a' AND {TODAY}", "max_rows": 1}
-    content = send_http(port, "/v1/sql", query | {"consistency": "linearizable"}, as_user(READER)).content
+    content = send_http(port, "/v1/sql", query, as_user(READER)).content
     assert (len(content["rows"]), content["truncated"]) == (1, True)  # type: ignore[arg-type]
 
 

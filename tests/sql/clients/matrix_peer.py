@@ -98,7 +98,6 @@ def _wait_for_copy(served: MatrixPeer) -> None:
         ) as connection,
         connection.cursor() as cursor,
     ):
-        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute("SELECT COUNT(*) FROM tasks WHERE namespace = 'many' AND deliver_at > '2022-01-01'")
         assert cursor.fetchone() == (MANY,)
 

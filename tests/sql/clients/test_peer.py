@@ -46,7 +46,6 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
             )
         with connect(cluster.peers[0].ports.sql) as connection, connection.cursor() as cursor:
             # Wait until the SQL process has the tasks created above, so that later statements need not wait.
-            cursor.execute("SET SESSION z4_consistency = 'linearizable'")
             cursor.execute(ACCEPTED)
         yield cluster.peers[0].ports.sql
 

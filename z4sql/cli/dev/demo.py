@@ -215,8 +215,6 @@ def _run_queries(port: int, loaded: int, email: str) -> None:
     """
     with pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4") as connection:
         cursor = connection.cursor()
-        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
-
         cursor.execute(
             "SELECT COUNT(*) FROM tasks WHERE namespace IN %s"
             " AND deliver_at BETWEEN '2013-01-01' AND '2022-12-31'",

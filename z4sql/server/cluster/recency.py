@@ -2,7 +2,9 @@
 
 Contact with a leader proves nothing, because a follower can receive heartbeats while it lacks entries or is
 slow to apply them. The peer therefore starts a *probe*, a linearizable read of its own, every second by
-default. When it completes, the replica has every write that was acknowledged before it started.
+default. When it completes, the replica has every write that was acknowledged before it started. A
+linearizable SQL query waits for a probe too, because a single read would fail in an election or on a slow
+link.
 """
 
 import asyncio
@@ -15,7 +17,7 @@ from typing import Final
 
 from grpc import StatusCode
 
-from raftcore import Host, Index, RaftError
+from raftcore import Host, Index, RaftError, ReadFailed
 from z4sql.server.cluster.peer_state import PeerState
 from z4sql.server.rpc.errors import NO_LEADER, CallError
 from z4sql.server.rpc.forwarding import TIMEOUT_S
@@ -26,14 +28,14 @@ _MAX_LAG_S: Final = 10.0
 _MAX_LAG_ELECTION_TIMEOUTS: Final = 5
 _PROBES_PER_MAX_LAG: Final = 10
 _RETRY_INTERVAL_S: Final = 0.1
-"""The interval of the probes while the replica is not recent, in seconds."""
+"""The interval of the probes while the replica is not recent or a query waits for one, in seconds."""
 _MAX_PENDING_PROBES: Final = 256
 _RESPONSE_MARGIN_S: Final = 0.8
 """How long before its deadline a read stops waiting, in seconds, so that its client can try another peer."""
 
 
 class Recency:
-    """Decides whether this peer may serve a read with the consistency ``recent``."""
+    """Confirms that the replica is recent, or that it has all acknowledged writes."""
 
     def __init__(self, host: Host, state: PeerState) -> None:
         self._host = host
@@ -45,6 +47,10 @@ class Recency:
         """The `time.monotonic` time at which the latest successful probe started."""
         self._current_index = 0
         """The log index that the replica had to apply for that probe."""
+        self._current_probe = 0
+        """The number of that probe. Probes are numbered in the order in which they start."""
+        self._started_probes = 0
+        self._last_started_s = -math.inf
         self._pending_probes = 0
         self._confirmed = asyncio.Event()
 
@@ -119,20 +125,57 @@ class Recency:
                 reason=NO_LEADER,
             )
 
+    async def confirm(self, timeout_s: float) -> Index:
+        """Wait until the replica has every write that was acknowledged before this call.
+
+        Returns:
+            A log index that covers those writes.
+
+        Raises:
+            ReadFailed: If no probe succeeds within `timeout_s` seconds.
+        """
+        # An earlier probe proves nothing, because the leader may have answered it before the latest write.
+        earlier_probes = self._started_probes
+        self._start_probe()
+
+        try:
+            async with asyncio.timeout(timeout_s):
+                while self._current_probe <= earlier_probes:
+                    await self._wait_for_progress()
+        except TimeoutError:
+            raise ReadFailed(f"no probe succeeded within {timeout_s} s") from None
+        return Index(self._current_index)
+
+    async def _wait_for_progress(self) -> None:
+        """Wait briefly for a probe to succeed. Otherwise start one, unless another caller just has."""
+        self._confirmed.clear()
+        try:
+            async with asyncio.timeout(_RETRY_INTERVAL_S):
+                await self._confirmed.wait()
+        except TimeoutError:
+            if time.monotonic() - self._last_started_s >= _RETRY_INTERVAL_S:
+                self._start_probe()
+
     def _start_probe(self) -> None:
         # Probes overlap, so that a slow or lost one does not delay the next.
         if self._pending_probes == _MAX_PENDING_PROBES:
             return
 
+        self._started_probes += 1
+        self._last_started_s = time.monotonic()
+        on_done = partial(self._on_probe_done, self._started_probes, self._last_started_s)
+
         self._pending_probes += 1
         try:
-            self._host.read(partial(self._on_probe_done, time.monotonic()))
+            # A probe lives as long as the lag that it could confirm.
+            self._host.read(on_done, min_wait_s=self._max_lag_s)
         except RaftError:
             self._pending_probes -= 1
 
-    def _on_probe_done(self, started_s: float, result: Index | RaftError) -> None:
+    def _on_probe_done(self, number: int, started_s: float, result: Index | RaftError) -> None:
         self._pending_probes -= 1
-        if not isinstance(result, RaftError) and started_s >= self._current_at_s:
+        if not isinstance(result, RaftError) and number > self._current_probe:
+            self._current_probe = number
             self._current_at_s = started_s
             self._current_index = result
             self._confirmed.set()

@@ -43,7 +43,7 @@ class ConsoleCluster:
         """Count the tasks due within a day of now that match ``where``, using a linearizable read."""
         today = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY"
         query = f"SELECT COUNT(*) FROM tasks WHERE namespace = ? AND {today} AND {where}"
-        request = {"query": query, "params": [namespace], "consistency": "linearizable"}
+        request = {"query": query, "params": [namespace]}
         return int(self.send_http("/v1/sql", request).content["rows"][0][0])  # type: ignore[index]
 
     @contextmanager

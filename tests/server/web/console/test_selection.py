@@ -446,7 +446,7 @@ def test_unchanged_forms_change_nothing(shop: Shop, console: ConsoleBrowser) -> 
     def read_all() -> object:
         changes = {"query": "SELECT COUNT(*) FROM changes WHERE kind LIKE '%changed'"}
         return (
-            shop.env.send_http("/v1/sql", changes | {"consistency": "linearizable"}).content["rows"],
+            shop.env.send_http("/v1/sql", changes).content["rows"],
             client.namespaces.get("forms", linearizable=True),
             client.namespaces.limit("forms", "acme"),
             client.get("forms", task_id, linearizable=True),
@@ -594,7 +594,7 @@ def test_interrupted_bulk_action_reports_its_progress_and_continues_after_a_fail
     """This test must run last, because it kills a peer."""
     shop.create("failover", ["leaving"] * 1200 + ["staying"] * 5, DAY)
     leader = shop.env.addresses.index(shop.client.cluster_info().leader_service_address)
-    request = {"query": "SELECT COUNT(*) FROM namespaces", "consistency": "linearizable"}
+    request = {"query": "SELECT COUNT(*) FROM namespaces"}
     shop.env.send_http("/v1/sql", request, peer=leader - 1)
     page = console.open("#/keys", peer=leader - 1)
     calls = []

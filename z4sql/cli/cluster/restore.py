@@ -124,6 +124,8 @@ def _unpack(options: argparse.Namespace, state_dir: Path, log_dir: Path) -> str:
     due = f"{format_count(restored.due, 'task')} {verb} due"
     if restored.due and options.paused:
         due += ", but all namespaces are paused"
+    elif restored.paused_due:
+        due += f", including {restored.paused_due} in paused namespaces"
     elif restored.due:
         due += " and will be delivered immediately"
 

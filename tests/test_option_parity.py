@@ -12,7 +12,6 @@ from pathlib import Path
 
 from z4sql.app.functions import EnqueueOptions
 from z4sql.archive.parquet import SCHEMA
-from z4sql.cli.base.output import task_json
 from z4sql.cli.tasks import export, task_lines
 from z4sql.cli.z4t import make_parser
 from z4sql.client import AsyncClient, Namespace, NewTask, Task, Worker
@@ -20,6 +19,7 @@ from z4sql.client.resources.namespaces import AsyncNamespaces
 from z4sql.client.resources.schedules import AsyncSchedules
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SCHEDULE_OPTIONS, SETTINGS, TASK_FIELDS, TASK_OPTIONS
+from z4sql.task_json import task_json
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.tables.namespaces import NamespaceSettings
 

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Final
 
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.errors import FAILED, OK
-from z4sql.cli.base.output import bytes_json, clean, print_json
+from z4sql.cli.base.output import clean, print_json
 from z4sql.cli.base.parser import Commands, add_command, parse_count_argument, parse_duration_argument
 from z4sql.cli.base.terminal import data_stdout
 from z4sql.cli.cluster.members import add_kv_raft_commands
+from z4sql.task_json import bytes_json
 
 if TYPE_CHECKING:
     from z4sql.client import Key, KeyChange

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from z4sql.cli.base.connection import get_client
 from z4sql.cli.base.consistency import add_consistency_flags, connect_for_read, read_consistency
-from z4sql.cli.base.output import LIST_TITLES, preview_arguments, print_json, print_table, task_json, task_row
+from z4sql.cli.base.output import LIST_TITLES, preview_arguments, print_json, print_table, task_row
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
@@ -24,6 +24,7 @@ from z4sql.cli.base.parser import (
 )
 from z4sql.cli.tasks.lookup import check_namespace_exists, list_namespaces
 from z4sql.patterns import WILDCARD, is_pattern, matches_pattern
+from z4sql.task_json import task_json
 from z4sql.times import format_relative
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, get_args
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.consistency import add_consistency_flags, connect_for_read, read_consistency
 from z4sql.cli.base.errors import USAGE, CommandError
-from z4sql.cli.base.output import bytes_json, print_json, print_pairs, print_table
+from z4sql.cli.base.output import print_json, print_pairs, print_table
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
@@ -24,6 +24,7 @@ from z4sql.cli.base.parser import (
 from z4sql.cli.tasks.declarations import warn_if_declared
 from z4sql.cli.tasks.tasks import add_content_flags, read_payload_argument
 from z4sql.proto.fields import SCHEDULE_OPTIONS, CatchUp, Overlap
+from z4sql.task_json import bytes_json
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:

@@ -1,0 +1,136 @@
+"""The JSON form of a task, which ``z4t`` prints, and in which ``z4t export`` and the console export tasks."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Sequence
+from dataclasses import asdict
+from datetime import datetime
+from typing import IO, TYPE_CHECKING, Any
+
+from z4sql.proto.fields import TASK_FIELDS, FieldType, TaskField
+from z4sql.times import format_timestamp
+
+if TYPE_CHECKING:
+    from z4sql.model import Task
+
+
+def task_json(task: Task, *, with_payload: bool = True, with_events: bool = False) -> dict[str, object]:
+    """Convert a task to a JSON object, omitting fields that are not set.
+
+    A payload that is not valid UTF-8 is stored as ``payload_base64`` instead of ``payload``.
+    """
+    fields: dict[str, object] = {
+        "id": task.id,
+        "namespace": task.namespace,
+        "state": task.state,
+        "deliver_at": format_timestamp(task.deliver_at),
+        "created_at": format_timestamp(task.created_at),
+        "attempts": task.attempts,
+    }
+    for name in ("last_attempt_at", "next_attempt_at", "lease_until", "finished_at", "expire_at"):
+        at = getattr(task, name)
+        if at is not None:
+            fields[name] = format_timestamp(at)
+    for name in ("lease_owner", "last_error", "request_id", "etag"):
+        if text := getattr(task, name):
+            fields[name] = text
+
+    fields["metadata"] = dict(sorted(task.metadata.items()))
+    if with_payload:
+        fields |= bytes_json("payload", task.payload)
+
+    for row in TASK_FIELDS:
+        if value := row.read(task):
+            fields |= _field_json(row, value)
+
+    if with_events:
+        fields["events"] = _events_json(task)
+    return fields
+
+
+def _field_json(row: TaskField, value: Any) -> dict[str, Any]:
+    """Return a JSON object whose only entry is the value of a declared field."""
+    if row.type is FieldType.BYTES:
+        return bytes_json(row.name, value)
+    if row.type is FieldType.LIST:
+        return {row.name: [_list_item_json(item) for item in value]}
+    if row.type is FieldType.BATCH_RESULT:
+        return {row.name: asdict(value)}
+    return {row.name: value}
+
+
+def _list_item_json(item: Any) -> dict[str, object]:
+    """Convert a dataclass, such as a step or a failure, to a JSON object with formatted timestamps."""
+    fields: dict[str, object] = asdict(item)
+    for name, value in fields.items():
+        if isinstance(value, datetime):
+            fields[name] = format_timestamp(value)
+    return fields
+
+
+def _events_json(task: Task) -> list[dict[str, object]]:
+    """Convert a task's history to JSON objects, omitting an empty user, reason or cause."""
+    events: list[dict[str, object]] = []
+    for event in task.events:
+        fields: dict[str, object] = {
+            "at": format_timestamp(event.at),
+            "kind": event.kind,
+            "attempt": event.attempt,
+            "detail": event.detail,
+        }
+        for name in ("user", "reason", "cause"):
+            if text := getattr(event, name):
+                fields[name] = text
+        events.append(fields)
+    return events
+
+
+def bytes_json(name: str, content: bytes) -> dict[str, str]:
+    """Return ``{name: text}`` if `content` is valid UTF-8, and ``{name + "_base64": ...}`` otherwise."""
+    try:
+        return {name: content.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": base64.b64encode(content).decode()}
+
+
+class JsonLinesWriter:
+    """A JSON Lines writer. ``z4t task list -o json`` prints this format, and ``z4t produce`` reads it.
+
+    Waiting callbacks stay in memory and are written last, because a callback that is recreated before the
+    members of its batch would not wait for them.
+    """
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._callbacks: list[Task] = []
+
+    def write(self, tasks: Sequence[Task]) -> None:
+        for task in tasks:
+            is_waiting_callback = task.after_batch and task.batch_result is None and task.state == "scheduled"
+            if is_waiting_callback:
+                self._callbacks.append(task)
+            else:
+                self._write_line(task)
+
+    def close(self) -> None:
+        # A callback can be a member of the batch that another callback waits for. Sort them
+        # topologically: each pass writes the callbacks whose batch has no unwritten member.
+        waiting = self._callbacks
+        while waiting:
+            unwritten_batches = {task.batch for task in waiting}
+            ready = [task for task in waiting if task.after_batch not in unwritten_batches]
+            if not ready:
+                break
+
+            for task in ready:
+                self._write_line(task)
+            waiting = [task for task in waiting if task.after_batch in unwritten_batches]
+
+        # Any remaining callbacks depend on a cycle, so no order is correct.
+        for task in waiting:
+            self._write_line(task)
+
+    def _write_line(self, task: Task) -> None:
+        self._file.write(f"{json.dumps(task_json(task), ensure_ascii=False)}\n".encode())

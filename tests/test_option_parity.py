@@ -79,7 +79,8 @@ def check(
 def test_every_field_of_a_task_message_is_declared() -> None:
     """Fields below 200 are stored in the header or in a fixed part of the record."""
     task, request = (kind.DESCRIPTOR.fields_by_name for kind in (pb.Task, pb.CreateTaskRequest))
-    optional = {name for name, field in task.items() if field.number >= 200} - {"blocked_by", "blocker_kind"}
+    not_stored = {"blocked_by", "blocker_kind", "after_batch_size"}
+    optional = {name for name, field in task.items() if field.number >= 200} - not_stored
     assert optional == {row.name for row in TASK_FIELDS}
     assert optional & set(request) == {row.name for row in TASK_OPTIONS}
     assert {row.attribute for row in TASK_FIELDS} <= list_parameters(Task)

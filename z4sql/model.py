@@ -193,6 +193,8 @@ class Task:
         error_kind: The kind of `last_error`, such as ``failed``, ``timed_out`` or ``worker_lost``, or an
             empty string if none was recorded.
         blocker_kind: The kind of `blocked_by`: ``batch``, ``group``, ``limit_key`` or ``namespace``.
+        after_batch_size: The number of members of `after_batch`, including finished and deleted ones. It is 0
+            once the batch has released the callback.
     """
 
     id: str
@@ -238,6 +240,7 @@ class Task:
     worker_release: str = ""
     error_kind: str = ""
     blocker_kind: str = ""
+    after_batch_size: int = 0
 
     @property
     def is_redacted(self) -> bool:
@@ -262,6 +265,8 @@ class Task:
             optional["steps"] = tuple(map(Step._from_message, message.steps))
         if message.HasField("batch_result"):
             optional["batch_result"] = BatchResult._from_message(message.batch_result)
+        elif "after_batch" in optional:
+            optional["after_batch_size"] = message.after_batch_size
 
         # The constructor of a frozen class makes a call for each field. Here, an omitted field falls back to
         # its default, which is a class attribute.

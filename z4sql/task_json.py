@@ -44,6 +44,8 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
     for row in TASK_FIELDS:
         if value := row.read(task):
             fields |= _field_json(row, value)
+    if task.after_batch_size:
+        fields["after_batch_size"] = task.after_batch_size
 
     if with_events:
         fields["events"] = _events_json(task)

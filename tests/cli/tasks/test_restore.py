@@ -12,7 +12,7 @@ from tests.app.workers import working
 from tests.cli.runner import run_cli
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.app import App
-from z4sql.client import Client, NewTask, current_attempt
+from z4sql.client import BatchResult, Client, NewTask, current_attempt
 
 pytestmark = pytest.mark.system
 
@@ -250,11 +250,119 @@ def test_restored_callback_waits_for_its_batch(cluster, name):
     client.create(name, payload=b"member", delay=DAY, batch="b")
     client.create(name, payload=b"callback", after_batch="b")
     back_up()
-    run_cli("z4t", "namespace", "delete", name, "--yes").check_returncode()
 
-    assert restore_counts(name) == (2, 2, 0)
-    (callback,) = (task for task in client.list(name, linearizable=True) if task.after_batch)
-    assert callback.batch_result is None
+    # The second time, the cluster remembers the member's request ID, so its first copy is not created.
+    for _ in range(2):
+        run_cli("z4t", "namespace", "delete", name, "--yes").check_returncode()
+        assert restore_counts(name) == (2, 2, 0)
+        (callback,) = (task for task in client.list(name, linearizable=True) if task.after_batch)
+        assert callback.batch_result is None
+
+
+@pytest.mark.parametrize("method", ["restore", "produce"])
+@pytest.mark.parametrize("loss", ["namespace", "purge", "callback"])
+@pytest.mark.parametrize("has_dead_member", [False, True])
+def test_copy_of_a_callback_gets_the_original_counts_or_is_rejected(
+    cluster, name, method, loss, has_dead_member
+):
+    name += f"-{method}-{loss}-{has_dead_member}"
+    client = cluster.client
+    if has_dead_member:
+        client.create(name, batch="b")
+        with client.consume(name) as deliveries:
+            next(iter(deliveries)).dead("bad row")
+    client.create(name, batch="b")
+    callback_id = client.create(name, after_batch="b")
+    back_up()
+    selection = ("-m", "a=b") if loss == "callback" else ()
+    client.update(name, callback_id, metadata={"a": "b"})
+    run_cli("z4t", "export", name, "tasks.jsonl", "--state", "scheduled", *selection).check_returncode()
+
+    if loss == "namespace":
+        client.namespaces.delete(name)
+    elif loss == "purge":
+        purge(name)  # The batch counts the member as canceled.
+    else:
+        client.delete(name, callback_id)
+    result = restore(name) if method == "restore" else run_cli("z4t", "produce", "tasks.jsonl")
+
+    if loss == "purge" or (loss == "namespace" and has_dead_member):
+        assert result.returncode == 1 and "after_batch_size: " in result.stderr
+        assert not any(task.after_batch for task in client.list(name, linearizable=True))
+        return
+
+    assert result.returncode == 0, result.stderr
+    client.namespaces.resume(name)
+    with client.consume(name, prefetch=1) as deliveries:
+        next(iter(deliveries)).ack()
+        counts = next(iter(deliveries)).task.batch_result
+    assert counts == BatchResult(done=1, dead=int(has_dead_member), canceled=0, expired=0)
+
+
+@pytest.mark.parametrize("method", ["restore", "produce"])
+def test_task_that_was_started_early_is_rejected_with_those_that_follow_it(cluster, name, method):
+    name += method
+    client = cluster.client
+    early_id = client.create(name, delay=300 * DAY, group="g", batch="b")
+    client.create(name, delay=301 * DAY, group="g")
+    client.create(name, after_batch="b")
+    client.create(name, delay=302 * DAY, group="other")
+    client.run_now(name, early_id)
+    with client.consume(name) as deliveries:
+        running = next(iter(deliveries))
+        back_up()
+        run_cli("z4t", "export", name, "tasks.jsonl").check_returncode()
+        running.ack()
+    client.namespaces.delete(name)
+
+    result = restore(name) if method == "restore" else run_cli("z4t", "produce", "tasks.jsonl")
+    assert result.returncode == 1
+    assert all(f": {field}: " in result.stderr for field in ("next_attempt_at", "group", "after_batch"))
+    assert [task.group for task in client.list(name, linearizable=True)] == ["other"]
+
+
+def test_repeated_restore_skips_and_lists_each_copy_that_was_replaced_and_canceled(cluster, name):
+    client = cluster.client
+    keys = [f"visit-{number}" for number in range(12)]
+    originals = client.create_many(NewTask(name, delay=DAY, unique_key=key) for key in keys)
+    back_up()
+    purge(name)
+    assert restore_counts(name) == (12, 12, 0)
+
+    for key in keys:
+        client.cancel(name, client.create(name, delay=DAY, unique_key=key, on_existing="replace"))
+    client.namespaces.resume(name)
+
+    result = restore(name)
+    assert result.returncode == 0 and all(f"task {origin}: skipped" in result.stderr for origin in originals)
+    assert restore_counts(name) == (12, 0, 12)
+    assert not list_waiting(client, name) and not client.namespaces.get(name, linearizable=True).paused
+
+
+def test_older_tasks_with_the_same_unique_key_do_not_prevent_a_restore(cluster, name):
+    """One has finished before the backup, and the other had been replaced, but was still running."""
+    client = cluster.client
+    client.create(name, unique_key="k", unique_for=DAY)
+    with client.consume(name) as deliveries:
+        next(iter(deliveries)).ack()
+        client.create(name, unique_key="k", on_existing="replace")
+        running = next(iter(deliveries))
+        client.create(name, payload=b"newest", delay=DAY, unique_key="k", on_existing="replace")
+        back_up()
+        running.ack()
+    purge(name)
+
+    assert restore_counts(name) == (1, 1, 0)
+    assert client.get(name, unique_key="k").payload == b"newest"
+
+
+def test_restore_of_a_cluster_does_not_promise_to_deliver_paused_tasks(cluster, name):
+    cluster.client.namespaces.pause(name)
+    cluster.client.create(name)
+    back_up()
+
+    result = run_cli("z4", "restore", "z4.backup", "--db-data-dir", "db", "--peer-data-dir", "peer")
+    assert "in paused namespaces" in result.stdout and "immediately" not in result.stdout
 
 
 def test_mistakes_change_nothing(cluster, name):

@@ -6,7 +6,7 @@ import base64
 import binascii
 import json
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime, timedelta
 from decimal import Decimal, InvalidOperation
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
@@ -18,6 +18,7 @@ from z4sql.times import parse_duration, parse_timestamp
 from z4sql.user_files import NOT_UTF_8
 
 if TYPE_CHECKING:
+    from z4sql.cli.tasks.copies import RejectedCopies
     from z4sql.client import NewTask
 
 _EXAMPLES: Final = {
@@ -30,19 +31,20 @@ FIELDS: Final = (
     *("namespace", "payload", "payload_base64", "metadata", "deliver_at", "delay", "tts_seconds"),
     *("expire_at", "request_id", *(row.name for row in TASK_OPTIONS), "unique_for", "on_existing"),
 )
+_MAX_UINT64: Final = (1 << 64) - 1
 _FINISHED: Final = ("done", "dead", "canceled", "expired")
 _CLOCK_TOLERANCE: Final = timedelta(minutes=1)
 """How far a correction of the cluster's clock may separate an exported next_attempt_at from deliver_at."""
 _OUTPUT_ONLY_FIELDS: Final = frozenset(
     {
         *("id", "state", "created_at", "attempts", "last_attempt_at", "next_attempt_at", "lease_owner"),
-        *("lease_until", "finished_at", "last_error", "etag", "events"),
+        *("lease_until", "finished_at", "last_error", "etag", "events", "after_batch_size"),
         *(key for row in TASK_FIELDS if not row.is_option for key in row.json_keys),
     }
 )
 """Output-only fields that ``export`` writes. They are accepted so that its JSON Lines can be imported.
 
-`_check_history` and `_read_due_time` handle those that decide whether or when the task runs.
+`_check_history`, `_read_due_time` and `Callback` handle those that decide whether or when the task runs.
 """
 
 
@@ -60,14 +62,15 @@ def read_line(
     *,
     allow_finished: bool = False,
     discard_steps: bool = False,
+    rejected: RejectedCopies | None = None,
 ) -> NewTask:
     """Parse one line into a task. `namespace`, if given, replaces the namespace of the line.
+
+    Pass the same `rejected` for all lines of an input, so that a task is rejected with those that it follows.
 
     Raises:
         ValueError: A field is invalid, or a new task would not behave like the exported one.
     """
-    from z4sql.client import NewTask
-
     try:
         fields = json.loads(text.decode("utf-8-sig"), parse_float=_parse_float)
     except UnicodeDecodeError:
@@ -76,8 +79,16 @@ def read_line(
         raise ValueError(f"invalid JSON: {problem}; expected one UTF-8 object per line") from None
     if not isinstance(fields, dict):
         raise ValueError("expected a JSON object on each line")
-    _check_field_names(fields)
-    _check_history(fields, allow_finished=allow_finished, discard_steps=discard_steps)
+
+    with rejected.track(fields) if rejected else nullcontext():
+        _check_field_names(fields)
+        _check_history(fields, allow_finished=allow_finished, discard_steps=discard_steps)
+        return _build_task(fields, namespace, now)
+
+
+def _build_task(fields: dict[str, object], namespace: str | None, now: datetime) -> NewTask:
+    from z4sql.cli.tasks.copies import Callback
+    from z4sql.client import NewTask
 
     payload = _parse_payload(fields)
     original_namespace = _read(fields, "namespace", str)
@@ -95,7 +106,13 @@ def read_line(
     task_options = {
         row.attribute: _read_option(fields, row) for row in TASK_OPTIONS if fields.get(row.name) is not None
     }
-    return NewTask(
+
+    kind = NewTask
+    if after_batch_size := _read_count(fields, "after_batch_size", _MAX_UINT64):
+        kind = Callback
+        task_options["after_batch_size"] = after_batch_size
+
+    return kind(
         target_namespace,
         deliver_at=deliver_at,
         delay=delay,
@@ -147,7 +164,7 @@ def _check_history(fields: dict[str, object], *, allow_finished: bool, discard_s
     if state == "leased" and fields.get("unique_key"):
         raise ValueError(
             "state: the task was running, so a newer task may have replaced it. Remove the line if another "
-            "one has its unique key, and otherwise remove state and next_attempt_at."
+            "one has its unique key, and otherwise remove state."
         )
 
     has_steps = fields.get("steps") or fields.get("last_step")
@@ -199,11 +216,11 @@ def _read_due_time(fields: dict[str, object], now: datetime) -> tuple[datetime |
             delay = parse_duration(str(tts_seconds))
         return None, delay
 
-    if next_attempt_at is None or _read(fields, "state", str.lower) not in (None, "scheduled"):
+    if next_attempt_at is None or _read(fields, "state", str.lower) in _FINISHED:
         return deliver_at, None
 
-    # A scheduled task may be waiting beyond `deliver_at`, for example for a retry, and the new task
-    # must wait as long. Times in the past are equivalent, because they all mean that the task is due.
+    # A task may wait beyond `deliver_at`, for example for a retry, and the new task must wait as long. A
+    # running task has the time at which its attempt was due. Times in the past all mean that the task is due.
     postponement = max(next_attempt_at, now) - max(deliver_at or now, now)
     if postponement < -_CLOCK_TOLERANCE:
         raise ValueError(
@@ -223,11 +240,16 @@ def _read_due_time(fields: dict[str, object], now: datetime) -> tuple[datetime |
 def _read_option(fields: dict[str, object], row: TaskField) -> Any:
     if row.type is not FieldType.INTEGER:
         return _read(fields, row.name, str)
+    return row.to_attribute(_read_count(fields, row.name, row.limit))
 
-    value = fields[row.name]
-    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= row.limit:
-        raise ValueError(f"{row.name}: must be an integer from 0 to {row.limit}")
-    return row.to_attribute(value)
+
+def _read_count(fields: dict[str, object], name: str, limit: int) -> int:
+    value = fields.get(name)
+    if value is None:
+        return 0
+    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= limit:
+        raise ValueError(f"{name}: must be an integer from 0 to {limit}")
+    return value
 
 
 def _read_timestamp(fields: dict[str, object], name: str, now: datetime) -> datetime | None:

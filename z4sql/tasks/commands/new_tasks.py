@@ -1,5 +1,6 @@
 """Validates and encodes the tasks of a create command. `z4sql.tasks.commands.builder` builds the command."""
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from z4sql.proto.fields import MAX_METADATA_PAIRS
@@ -26,6 +27,9 @@ from z4sql.tasks.formats.record import (
     replace_metadata,
 )
 
+CountMembers = Callable[[str, str, str], int]
+"""Returns the size of a batch, given a task's namespace, the name of the batch, and the task's scope."""
+
 
 class EncodedTasks:
     """The tasks of one create command, which are validated and encoded one at a time.
@@ -38,6 +42,7 @@ class EncodedTasks:
             some tasks: large payloads, request IDs and the options of unique keys.
         offset_us: The wall-clock time minus the monotonic cluster time.
         needs_delays: True if `list_timings` will be called.
+        count_members: Checks `NewTask.after_batch_size`, or None to ignore that attribute.
 
     Attributes:
         accepted: The position of each valid task.
@@ -50,7 +55,10 @@ class EncodedTasks:
         any_ordered: True if a task has a priority or a lane, or belongs to a batch.
     """
 
-    def __init__(self, envelope: pb.Command, offset_us: int, *, needs_delays: bool) -> None:
+    def __init__(
+        self, envelope: pb.Command, offset_us: int, *, needs_delays: bool, count_members: CountMembers | None
+    ) -> None:
+        self._count_members = count_members
         self._command = envelope.create_tasks
         self._cluster_version = envelope.version
         self._stamp_us = envelope.stamp_us
@@ -87,6 +95,8 @@ class EncodedTasks:
             options = read_options(task)
             if options != NO_OPTIONS or task.unique_for_ms or task.on_existing:
                 extras = encode_extras(validate_extras(task, options, self._cluster_version))
+                if task.after_batch_size and self._count_members:
+                    _check_batch_size(task, self._count_members)
                 flags = FLAG_IN_BATCH if task.batch else 0
                 flags |= FLAG_AWAITS_BATCH if task.after_batch else 0
                 if task.priority or task.group or task.limit_key or flags:
@@ -163,3 +173,15 @@ def _merge_origin(task: NewTask, metadata_text: bytes) -> bytes:
         return check_sizes(replace(task, metadata={**task.origin, **task.metadata}))
     except InvalidTask:
         return metadata_text
+
+
+def _check_batch_size(task: NewTask, count_members: CountMembers) -> None:
+    """Raise `InvalidTask` if the copy of a callback would wait for other members than its original."""
+    size = count_members(task.namespace, task.after_batch, task.scope)
+    if size != task.after_batch_size:
+        raise InvalidTask(
+            "after_batch_size",
+            f"is {task.after_batch_size}, but the size of batch {task.after_batch!r} is {size}, including "
+            "finished and deleted members. The callback would receive other counts than its original. "
+            "Remove the field to accept that",
+        )

@@ -68,6 +68,11 @@ class BatchProgress:
     def result(self) -> BatchResult:
         return BatchResult(*self.finished.values())
 
+    @property
+    def size(self) -> int:
+        """The number of members, which is also the sum of the counts that a callback will receive."""
+        return self.unfinished + sum(self.finished.values())
+
     def add_member(self, monotonic_us: int) -> None:
         """Update the counters for a task that was just added to the batch.
 

@@ -119,7 +119,7 @@ const PLACED_FIELDS = [
   ...["deliverAt", "createdAt", "expireAt", "finishedAt", "lastRetry", "nextAttemptAt", "leaseOwner", "leaseUntil"],
   ...["lastError", "traceback", "blockedBy", "result", "resultText", "progress", "lastAttemptAt", "latenessMs"],
   ...["errorFingerprint", "failures", "lastStep", "steps", "taskName", "arguments", "blockerKind", "errorKind"],
-  ...Object.keys(ORIGIN_LABELS),
+  ...["afterBatchSize", ...Object.keys(ORIGIN_LABELS)],
 ];
 const SEARCHABLE_FIELDS = ["group", "limitKey", "uniqueKey", "batch", "afterBatch"];
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import base64
 import json
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import datetime
-from typing import IO, TYPE_CHECKING, Any
+from itertools import chain
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from z4sql.proto.fields import TASK_FIELDS, FieldType, TaskField
 from z4sql.times import format_timestamp
@@ -97,42 +99,67 @@ def bytes_json(name: str, content: bytes) -> dict[str, str]:
         return {f"{name}_base64": base64.b64encode(content).decode()}
 
 
-class JsonLinesWriter:
-    """A JSON Lines writer. ``z4t task list -o json`` prints this format, and ``z4t produce`` reads it.
+def encode_line(task: Task) -> bytes:
+    """Return the line of a task in an export."""
+    return f"{json.dumps(task_json(task), ensure_ascii=False)}\n".encode()
 
-    Waiting callbacks stay in memory and are written last, because a callback that is recreated before the
-    members of its batch would not wait for them.
+
+class Batches(NamedTuple):
+    """The batch of a task and the batch that it waits for. `owner` is their scope or namespace."""
+
+    owner: str
+    batch: str
+    after_batch: str
+
+
+def read_callback_batches(task: Task) -> Batches | None:
+    """Return the batches of a callback that is still waiting, or None for any other task."""
+    if not task.after_batch or task.batch_result is not None or task.state != "scheduled":
+        return None
+    return Batches(task.scope or task.namespace, task.batch, task.after_batch)
+
+
+def sort_callbacks[T](callbacks: Sequence[tuple[T, Batches]]) -> list[T]:
+    """Sort waiting callbacks, so that each follows those that are members of its batch.
+
+    An export has them after all other tasks, because a callback that is recreated before the members of its
+    batch would not wait for them.
     """
+    # This is a topological sort (Kahn's algorithm), in which the callbacks of a batch are released together.
+    unsorted_members = Counter((names.owner, names.batch) for _, names in callbacks)
+    ready = []
+    blocked: dict[tuple[str, str], list[tuple[T, Batches]]] = {}
+    for item, names in callbacks:
+        awaited = names.owner, names.after_batch
+        if awaited in unsorted_members:
+            blocked.setdefault(awaited, []).append((item, names))
+        else:
+            ready.append((item, names))
+
+    for _, names in ready:  # The loop also visits the callbacks that it appends.
+        batch = names.owner, names.batch
+        unsorted_members[batch] -= 1
+        if not unsorted_members[batch]:
+            ready += blocked.pop(batch, ())
+
+    # Any remaining callbacks depend on a cycle, so no order is correct.
+    return [item for item, _ in chain(ready, *blocked.values())]
+
+
+class JsonLinesWriter:
+    """A writer of the lines that ``z4t produce`` reads. Waiting callbacks stay in memory until the end."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
-        self._callbacks: list[Task] = []
+        self._callbacks: list[tuple[bytes, Batches]] = []
 
     def write(self, tasks: Sequence[Task]) -> None:
         for task in tasks:
-            is_waiting_callback = task.after_batch and task.batch_result is None and task.state == "scheduled"
-            if is_waiting_callback:
-                self._callbacks.append(task)
+            line = encode_line(task)
+            if batches := read_callback_batches(task):
+                self._callbacks.append((line, batches))
             else:
-                self._write_line(task)
+                self._file.write(line)
 
     def close(self) -> None:
-        # A callback can be a member of the batch that another callback waits for. Sort them
-        # topologically: each pass writes the callbacks whose batch has no unwritten member.
-        waiting = self._callbacks
-        while waiting:
-            unwritten_batches = {task.batch for task in waiting}
-            ready = [task for task in waiting if task.after_batch not in unwritten_batches]
-            if not ready:
-                break
-
-            for task in ready:
-                self._write_line(task)
-            waiting = [task for task in waiting if task.after_batch in unwritten_batches]
-
-        # Any remaining callbacks depend on a cycle, so no order is correct.
-        for task in waiting:
-            self._write_line(task)
-
-    def _write_line(self, task: Task) -> None:
-        self._file.write(f"{json.dumps(task_json(task), ensure_ascii=False)}\n".encode())
+        self._file.writelines(sort_callbacks(self._callbacks))

@@ -210,6 +210,20 @@ def test_disconnected_clients_do_not_delay_login(port: int) -> None:
     assert send_http(port, "/v1/session", headers={"authorization": "Basic eDp5"}).status == 401
 
 
+def test_export_requires_read_access_to_each_namespace_and_a_valid_selection(port: int) -> None:
+    task = {"namespace": "other", "tts_seconds": 600}
+    task_id = send_http(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).content["task"]["id"]
+    selection = {"mail_a": task_id, "other": task_id}
+
+    # The task does not exist in the first namespace, so the file has one line.
+    assert send_http(port, "/v1/export", selection, as_user(READER)).content["id"] == task_id
+    assert send_http(port, "/v1/export", selection).status == 401
+    for token in (PARTIAL, PRODUCER):
+        assert send_http(port, "/v1/export", selection, as_user(token)).status == 403
+    for invalid in (b"[]", {"other": [task_id]}, {"other": "x"}, {"": task_id}, {"other": "," * 100_000}):
+        assert send_http(port, "/v1/export", invalid, as_user(READER)).status == 400
+
+
 def test_explain_requires_read_access_to_namespace(port: int) -> None:
     task = {"namespace": "other", "tts_seconds": 600}
     created = send_http(port, "/z4.Collection/CreateTask", task, as_user(PRODUCER)).content["task"]

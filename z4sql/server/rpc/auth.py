@@ -62,6 +62,8 @@ OVERVIEW: Final = "/v1/overview"
 """Path of the overview endpoint, which reports only on the namespaces that the caller may read."""
 EXPLAIN: Final = "/v1/explain"
 """Path of the explain endpoint, which requires the same permissions as GetTask."""
+EXPORT: Final = "/v1/export"
+"""Path of the export endpoint, which requires the same permissions as GetTask."""
 HISTORY: Final = "/v1/cluster/history"
 _ENDPOINTS: Final = (
     Declaration(METRICS, Idempotency.READ_ONLY, "read", defaults_to_all=True),
@@ -71,6 +73,7 @@ _DECLARATIONS: Final = {
     **DECLARATIONS,
     **{endpoint.path: endpoint for endpoint in _ENDPOINTS},
     EXPLAIN: Rpc.GET_TASK.declaration,
+    EXPORT: Rpc.GET_TASK.declaration,
 }
 _UNDECLARED: Final = Declaration("", Idempotency.UNSAFE, "admin")
 """The access rules for a path that is not a declared RPC. Only an administrator may call such a path."""

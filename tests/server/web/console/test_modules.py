@@ -155,36 +155,6 @@ def test_local_time_that_is_skipped_or_repeated_needs_an_offset(
     assert run_script(module_dir, "times.js", script, times) == expected
 
 
-def test_export_orders_a_chain_of_batches_with_linear_work(module_dir: Path) -> None:
-    """Each task is the callback of the next one. The work is the number of visited array elements."""
-    exported = """
-        let work = 0;
-        for (const name of [Symbol.iterator, "filter", "map", "every", "some", "concat"]) {
-          const method = Array.prototype[name];
-          Array.prototype[name] = function (...values) {
-            work += this.length;
-            return method.apply(this, values);
-          };
-        }
-        globalThis.fetch = async (_path, { body }) => {
-          const columns = ["id", "batch", "after_batch", "deliver_at"].map((name) => ({ name })),
-            rows = JSON.parse(body).params.slice(1).map((id) => [id, `${id}`, `${id + 1}`, "2026-01-01"]);
-          const text = async () => JSON.stringify({ columns, rows, warnings: [] });
-          return { ok: true, headers: new Headers(), text };
-        };
-        const tasks = Array.from({ length: given }, (_, id) => ({ namespace: "a", state: "dead", id }));
-        return module.formatTasks(tasks).then((text) => ({ work, text }));
-    """
-    work = []
-    for count in (1000, 4000):
-        result = run_script(module_dir, "bulk_actions.js", exported, count)
-        assert isinstance(result, dict)
-        batches = [int(json.loads(line)["batch"]) for line in result["text"].splitlines()]
-        assert batches == list(reversed(range(count)))
-        work.append(result["work"])
-    assert work[1] < 4.2 * work[0]
-
-
 def build_conditions(module_dir: Path, inputs: list[str]) -> dict[str, str]:
     """Return the SQL condition of each input of the Find box, for the namespaces a and b."""
     script = 'return given.map((q) => new module.TaskSelection({ ns: "a, b", q }).where)'

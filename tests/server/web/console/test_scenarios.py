@@ -248,7 +248,8 @@ def test_05_purged_tasks_can_be_restored_from_downloaded_file(
     file = tmp_path / "tasks.jsonl"
     saved.value.save_as(file)
     command = [sys.executable, "-m", "z4sql.cli.z4t", "-t", env.addresses[0], "produce", str(file)]
-    subprocess.run(command, check=True, timeout=60)
+    assert "the task is dead" in subprocess.run(command, capture_output=True, text=True, timeout=60).stderr
+    subprocess.run([*command, "--allow-finished"], check=True, timeout=60)
     assert env.count("state = 'scheduled' AND next_attempt_at <= NOW(6)", "mail_dead") == 41
     again = {(task.metadata["n"], task.priority, task.limit_key) for task in env.client.list("mail_dead")}
     assert again == {(str(n), 7, f"to-{n}") for n in range(41)}

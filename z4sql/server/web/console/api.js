@@ -131,6 +131,7 @@ async function sendRequest(
     cancelWithView = false,
     requestTimeout_ms = 35_000,
     unreachableMessage = "This peer is not responding.",
+    returnsText = false,
   } = {},
 ) {
   /** @type {Record<string, string>} */
@@ -158,6 +159,8 @@ async function sendRequest(
     if (viewSignal?.aborted) throw new AbortedError("Stopped.");
     throw new UnreachableError(unreachableMessage);
   }
+
+  if (returnsText && response.ok) return text;
 
   let content;
   try {
@@ -190,6 +193,10 @@ export const fetchHealth = () => sendRequest("v1/cluster/history?points=0", unde
 
 export const fetchExplanation = (namespace, id) =>
   sendRequest(`v1/explain?${new URLSearchParams({ namespace, task_id: id })}`, undefined, { cancelWithView: true });
+
+// `ids` has the IDs of each namespace, separated by commas.
+export const fetchExport = (ids) =>
+  sendRequest("v1/export", ids, { requestTimeout_ms: LONG_TIMEOUT_MS, returnsText: true });
 
 // The RPCs that can read stale data.
 const MAY_BE_STALE = /\/(GetTask|GetNamespace|ListLimits|ListQuotas|ListSchedules)$/;

@@ -2,12 +2,11 @@
 
 import { showDialog, h, reasonField, table } from "./dom.js";
 import { download } from "./download.js";
-import { LONG_TIMEOUT_MS, TASK_COLUMNS, call, literal, placeholders, queryRows } from "./api.js";
-import { formatCount, plural, parseTimestamp } from "./times.js";
+import { call, fetchExport, literal, placeholders, queryRows } from "./api.js";
+import { formatCount, plural } from "./times.js";
 
 const MAX_IDS = 100_000;
 const CHANGE_BATCH_SIZE = 500;
-const EXPORT_BATCH_SIZE = 200;
 const TYPED_CONFIRMATION_THRESHOLD = 1000;
 const MAX_NAMESPACES = 200;
 const MAX_LISTED_VALUES = 10;
@@ -120,41 +119,7 @@ function splitIntoBatches(tasks, limit) {
   return batches;
 }
 
-// The columns of `tasks` that do not describe how to create a task. Every other column is exported. Request IDs are
-// omitted, because recreating the tasks would otherwise be treated as a retry. `last_step` lets `z4t produce` reject a
-// task whose steps would run again.
-const UNEXPORTED_COLUMNS = [
-  ...["id", "state", "created_at", "attempts", "lease_owner", "lease_until", "lease_token"],
-  ...["last_error", "traceback", "finished_at", "lateness_ms", "request_id", "result", "progress"],
-  ...["batch_result", "error_fingerprint", "failures", "steps", "schedule", "created_by"],
-  ...["producer_host", "producer_process", "producer_release", "worker_name", "worker_release", "error_kind"],
-];
-
-// A Date would drop the microseconds, and the recreated task could then be delivered early.
-const toIsoTimestamp = (text) => (text.includes("T") ? text : `${text.replace(" ", "T")}Z`);
-
-// Convert a row of `tasks` to the input of `z4t produce`. Unique keys of finished tasks are omitted, because several
-// may share one.
-function toProduceInput({ deliver_at, expire_at, metadata, payload, group_name, unique_key, ...columns }) {
-  const fields = {
-    ...columns,
-    group: group_name,
-    unique_key: PENDING_STATES.includes(columns.state) && unique_key,
-    deliver_at: toIsoTimestamp(deliver_at),
-    next_attempt_at: columns.state === "scheduled" && toIsoTimestamp(columns.next_attempt_at),
-    last_attempt_at: columns.last_attempt_at && toIsoTimestamp(columns.last_attempt_at),
-    expire_at: parseTimestamp(expire_at) > Date.now() && toIsoTimestamp(expire_at),
-    metadata: JSON.parse(metadata ?? "{}"),
-    payload_base64: payload,
-  };
-
-  // Empty fields are omitted, including those that are false above.
-  return Object.fromEntries(
-    Object.entries(fields).filter(([name, value]) => value && !UNEXPORTED_COLUMNS.includes(name)),
-  );
-}
-
-// Put each callback after the members of its batch. A callback that is created first would not wait for them.
+// Put each callback after the members of its batch.
 function orderCallbacksLast(tasks) {
   // A batch's name is unique only within its scope or namespace.
   const qualify = ({ scope, namespace }, batch) => batch && `${scope ?? namespace}\0${batch}`;
@@ -228,30 +193,10 @@ function splitIntoRounds(tasks, keyOf) {
   return rounds;
 }
 
-// Read the tasks, and return them as JSON Lines in the input format of `z4t produce`.
-export async function formatTasks(tasks) {
-  const inputs = [];
-  for (const batch of splitIntoBatches(tasks, EXPORT_BATCH_SIZE)) {
-    let left = batch;
-    while (left.length) {
-      const page = await queryRows(
-        `SELECT ${TASK_COLUMNS} FROM tasks WHERE namespace = ? AND id IN (${placeholders(left)}) ORDER BY id`,
-        [left[0].namespace, ...left.map(({ id }) => id)],
-        { timeout_ms: LONG_TIMEOUT_MS, consistency: "linearizable" },
-      );
-      inputs.push(...page.map(toProduceInput));
-      if (!page.length) break;
-
-      // Tasks missing from the response have been deleted. Large payloads can require several requests.
-      const seen = new Set(page.map(({ id }) => id));
-      const lastId = page.at(-1).id;
-      left = left.filter(({ id }) => !seen.has(id) && id > lastId);
-    }
-  }
-
-  return orderCallbacksLast(inputs)
-    .map((input) => `${JSON.stringify(input)}\n`)
-    .join("");
+// Return the tasks as `z4t export` would write them.
+export function formatTasks(tasks) {
+  const byNamespace = [...Map.groupBy(tasks, ({ namespace }) => namespace)];
+  return fetchExport(Object.fromEntries(byNamespace.map(([name, group]) => [name, group.map(({ id }) => id).join()])));
 }
 
 async function exportTasks(tasks) {
@@ -340,7 +285,9 @@ export async function runBulkAction(change, selection, picks = { isAll: true, ta
             {},
             "Export the tasks to a file first. ",
             h("code", {}, "z4t produce"),
-            " can recreate them from the file with new IDs. Tasks whose due time has passed become due immediately.",
+            " can recreate them from the file with new IDs. It rejects those that would behave differently, and finished ones unless you pass ",
+            h("code", {}, "--allow-finished"),
+            ".",
           ),
         ),
       needsTypedConfirmation &&

@@ -74,14 +74,18 @@ class Destination:
         return self.files.get_file_info(str(self.root / DELTA_LOG)).type is pyarrow.fs.FileType.Directory
 
     def check(self) -> None:
-        """Verify that the destination is writable by creating and deleting a file.
+        """Verify that the destination can store and publish a file, by creating, renaming and deleting one.
 
         Raises:
-            OSError: If the destination is not writable.
+            OSError: If the destination does not allow one of these operations.
         """
-        path = f"_{uuid.uuid4().hex}{PART_SUFFIX}"
-        self.write(path).close()
-        self.files.delete_file(str(self._resolve(path)))
+        name = f"_{uuid.uuid4().hex}{PART_SUFFIX}"
+        new_name = f"_{name}"
+        self.write(name).close()
+        try:
+            self._rename(str(self._resolve(name)), str(self._resolve(new_name)))
+        finally:
+            self.delete_parts([name, new_name])
 
     def _create_root(self) -> None:
         """Create a missing local directory so that only its owner can read the payloads in it."""
@@ -117,7 +121,8 @@ class Destination:
     def publish(self, archive: pb.Archive) -> str:
         """Rename the temporary file `archive.file` to its final name, so that query engines can see it.
 
-        Do nothing if the file has already been renamed.
+        Do nothing if the file has already been renamed. If it exists under both names, an earlier call was
+        interrupted, so the final file is replaced.
 
         Returns:
             The path below `root` that now holds the file's tasks.
@@ -141,9 +146,17 @@ class Destination:
         if not source_info.is_file:
             raise ArchiveError(f"cannot rename {source}: it is not a regular file")
 
-        self.files.move(source, target)
+        self._rename(source, target)
         self.sync(final_name)
         return final_name
+
+    def _rename(self, source: str, target: str) -> None:
+        try:
+            self.files.move(source, target)
+        except NotImplementedError:
+            # Azure can rename only with a hierarchical namespace. Arrow renames like this on other stores.
+            self.files.copy_file(source, target)
+            self.files.delete_file(source)
 
     def compact(self) -> list[date]:
         """Merge the small files of each past day, and return the days whose files were merged.

@@ -1,6 +1,7 @@
 """Reads and changes the `Archive` records that the cluster stores. This needs no access to an archive."""
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from z4sql.archive.destination import ArchiveError
@@ -42,6 +43,37 @@ class ArchiveRecords:
             return [name for name in names if is_pattern(name)]
         page = await self._list(pb.ListNamespacesRequest(page_size=1))
         return list(page.granted_patterns)
+
+    async def end(self, namespace: str, location: str, publish: Callable[[pb.Archive], None]) -> bool:
+        """Stop archiving a namespace, so that retention no longer waits for the archive.
+
+        Args:
+            namespace: The namespace or pattern.
+            location: The URL of its archive, without credentials.
+            publish: Called in a thread, before the record is deleted, if it names a file to publish.
+
+        Returns:
+            False if the namespace was not being archived.
+
+        Raises:
+            ArchiveError: If the namespace is archived to another location. That archive is not stopped,
+                because retention would then delete the tasks that it has not stored yet.
+        """
+        archive = await self._get(namespace)
+        if not archive.revision:
+            return False
+        if archive.location != location:
+            raise ArchiveError(
+                f"namespace {namespace!r} is archived to another location and was not changed; to stop "
+                f"that archive, pass --to {archive.location!r}"
+            )
+
+        if archive.file:
+            await asyncio.to_thread(publish, archive)
+
+        archive.location = ""
+        await self._set(archive)
+        return True
 
     async def _list(self, request: pb.ListNamespacesRequest) -> pb.ListNamespacesResponse:
         return await self._connection.call(Rpc.LIST_NAMESPACES, request, pb.ListNamespacesResponse, TIMEOUT_S)

@@ -13,6 +13,7 @@ import sys
 import time
 from collections import deque
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from z4sql.cli.base.connection import order_endpoints, read_access
@@ -23,13 +24,14 @@ from z4sql.cli.base.terminal import escaped_output
 from z4sql.client.access import change_reason
 from z4sql.client.errors import NotFound, Z4Error
 from z4sql.times import format_duration
-from z4sql.urls import strip_credentials
+from z4sql.urls import Redactor, strip_credentials
 
 if TYPE_CHECKING:
     from z4sql.archive.archiver import Archiver
     from z4sql.archive.delta import DeltaDestination
     from z4sql.archive.destination import Destination
     from z4sql.client.connections.grpc_connection import GrpcConnection
+    from z4sql.proto import z4_pb2 as pb
 
 _NO_MATCH_WARNING: Final = """\
 WARNING: NO ROWS MATCH THE CONDITION, SO NOTHING WAS ERASED.
@@ -189,13 +191,14 @@ async def _run(options: argparse.Namespace) -> int:
     if options.dry_run:
         raise CommandError("--dry-run: requires --erase", USAGE)
 
-    destination = _open_destination(options.to, options.format)
     endpoints = await asyncio.to_thread(order_endpoints, options)
     connection = GrpcConnection(endpoints, read_access(options))
     try:
-        archiver = Archiver(connection, destination)
         if options.disable:
-            return await _disable(options.names, archiver)
+            return await _disable(options, connection)
+
+        # An archiver that keeps running opens the destination too, so that a mistake ends it immediately.
+        archiver = Archiver(connection, _open_destination(options.to, options.format))
         if options.once:
             return await _archive(options, archiver, asyncio.Event())
         await _archive_periodically(options, connection)
@@ -204,28 +207,47 @@ async def _run(options: argparse.Namespace) -> int:
     return OK
 
 
-async def _disable(names: list[str], archiver: Archiver) -> int:
-    """Stop archiving the namespaces `names`, or all namespaces if it is empty, and return the exit code.
+async def _disable(options: argparse.Namespace, connection: GrpcConnection) -> int:
+    """Stop archiving the named namespaces, or all namespaces if there are none, and return the exit code.
 
-    A namespace that is archived to another location is skipped. This is a failure if the namespace is in
-    `names`, or if no other namespace was stopped.
+    A namespace that is archived to another location is skipped. This is a failure if the namespace is named,
+    or if no other namespace was stopped.
     """
-    from z4sql.archive.destination import ArchiveError
+    from z4sql.archive.destination import ArchiveError, to_url
+    from z4sql.archive.records import ArchiveRecords
 
+    records = ArchiveRecords(connection)
+    location = strip_credentials(to_url(options.to))
     has_stopped = False
     has_skipped = False
-    for namespace in await archiver.namespaces(names):
+    for namespace in await records.namespaces(options.names):
         try:
-            if await archiver.end(namespace):
+            if await records.end(namespace, location, partial(_try_to_publish, options)):
                 has_stopped = True
                 print(f"stopped archiving {namespace!r}", flush=True)
         except ArchiveError as problem:
             has_skipped = True
             print(f"z4 archive: {problem}", file=sys.stderr, flush=True)
 
-    if has_skipped and (names or not has_stopped):
+    if has_skipped and (options.names or not has_stopped):
         return FAILED
     return OK
+
+
+def _try_to_publish(options: argparse.Namespace, archive: pb.Archive) -> None:
+    """Publish the last file of an archive that is being stopped, or print a warning that names the file."""
+    try:
+        _open_destination(options.to, options.format).publish(archive)
+    except Exception as problem:
+        # The failure of the store may be the reason for stopping, so no error may prevent that.
+        cause = Redactor([options.to]).redact(str(problem))
+        print(
+            f"z4 archive: warning: cannot publish {archive.file} in {archive.location}: {cause}\n"
+            "This file may hold the only copy of its tasks. Queries ignore it, and archiving to this "
+            "location again deletes it, so copy it first. A Delta Lake table has it in the folder _staging.",
+            file=sys.stderr,
+            flush=True,
+        )
 
 
 async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: asyncio.Event) -> int:

@@ -1,9 +1,13 @@
 """The steps of DeleteNamespace: check for held tasks, pause the namespace, purge it and delete it."""
 
+import shlex
 from collections.abc import AsyncIterator
 from functools import partial
 
-from z4sql.patterns import is_pattern
+from grpc import StatusCode
+
+from z4sql.patterns import WILDCARD, is_pattern
+from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import Context
 from z4sql.server.services.changes.bulk_run import FROM_START, Step
 from z4sql.server.services.changes.bulk_writer import IDS_PER_STEP, BulkWriter
@@ -48,7 +52,12 @@ class NamespaceDeletion:
 
         Raises:
             TaskHeld: If a task is held and the purge is not forced.
+            CallError: FAILED_PRECONDITION if future namespaces would lose their archive.
         """
+        if is_pattern(self._namespace):
+            await self._writer.catch_up()
+            self._require_same_archive()
+
         if not self._purge.force:
             await self._writer.catch_up()
             while self._check_next_holds():
@@ -64,6 +73,29 @@ class NamespaceDeletion:
                 async for step in self._writer.change_range(self._namespace, self._purge):
                     yield Step(step.changed, FROM_START)
             yield Step(0, FROM_START)
+
+    def _require_same_archive(self) -> None:
+        """Refuse to delete an archived pattern, unless the pattern that replaces it has the same archive."""
+        reader = self._writer.open_reader()
+        archive = reader.archive(self._namespace)
+        if archive is None:
+            return
+
+        # A new namespace inherits from the longest pattern that matches it.
+        prefix = self._namespace.removesuffix(WILDCARD)
+        shorter = (prefix[:length] + WILDCARD for length in reversed(range(len(prefix))))
+        successor = next((pattern for pattern in shorter if reader.settings(pattern) is not None), None)
+        inherited = None if successor is None else reader.archive(successor)
+        if inherited is not None and inherited.location == archive.location:
+            return
+
+        command = f"z4 archive --disable {shlex.join(['--to', archive.location, self._namespace])}"
+        raise CallError(
+            StatusCode.FAILED_PRECONDITION,
+            f"cannot delete the settings of {self._namespace!r}, because retention could then delete the "
+            f"tasks of new namespaces before they are archived. First stop archiving with: {command}",
+            reason="PATTERN_ARCHIVED",
+        )
 
     def _check_next_holds(self) -> bool:
         """Search one step's tasks for a held one. Return True if unchecked tasks remain."""

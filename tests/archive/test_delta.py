@@ -15,6 +15,7 @@ from deltalake import DeltaTable
 from deltalake.exceptions import CommitFailedError
 
 from z4sql.archive import delta
+from z4sql.archive.conditions import RowCondition
 from z4sql.archive.delta import DeltaDestination
 from z4sql.archive.destination import ArchiveError
 from z4sql.archive.parquet import ParquetWriter
@@ -95,19 +96,19 @@ def test_table_and_staged_file_of_a_release_with_fewer_columns_stay_usable(
 ) -> None:
     with monkeypatch.context() as old:
         added = ("traceback", "batch_result", "error_fingerprint", "failures", "last_step", "steps")
-        fields = [field for field in delta._TABLE_SCHEMA if field.name not in added]
-        old.setattr(delta, "_TABLE_SCHEMA", pa.schema(fields))
+        fields = [field for field in delta.TABLE_SCHEMA if field.name not in added]
+        old.setattr(delta, "TABLE_SCHEMA", pa.schema(fields))
         old.setattr(DeltaDestination, "schema", pa.schema(fields[:-1]))
         append(tmp_path, "ann", "bob", SECRET)
         destination = DeltaDestination(str(tmp_path))
-    assert destination.erase(f"traceback IS NULL AND {IS_SECRET}", []) == 1
+    assert destination.erase(RowCondition(f"traceback IS NULL AND {IS_SECRET}").filter, []) == 1
     append(tmp_path, "cy")
     assert {"traceback", "batch_result"} <= {field.name for field in DeltaTable(tmp_path).schema().fields}
     with monkeypatch.context() as old:
         old.setattr(DeltaDestination, "schema", pa.schema(fields[:-1]))
         staged = stage(tmp_path, "di")
     destination.publish(staged)
-    assert destination.erase("last_error = 'bob' AND traceback IS NULL", []) == 1
+    assert destination.erase(RowCondition("last_error = 'bob' AND traceback IS NULL").filter, []) == 1
     assert destination.compact() == [PAST.date()]
     assert read_users(tmp_path) == ["ann", "cy", "di"]
 
@@ -160,10 +161,10 @@ def test_erasure_leaves_no_trace_in_any_file(tmp_path: Path) -> None:
     source = next(path for path in find_secret(tmp_path) if path.parent.name.startswith("day="))
     for name in ("failed.parquet", "failed.parquet#1"):
         source.with_name(name).write_bytes(source.read_bytes())
-    assert destination.erase(IS_SECRET, [], dry_run=True) == 3
-    assert destination.erase(IS_SECRET, []) == 3
+    assert destination.erase(RowCondition(IS_SECRET).filter, [], dry_run=True) == 3
+    assert destination.erase(RowCondition(IS_SECRET).filter, []) == 3
     assert (read_users(tmp_path), find_secret(tmp_path)) == (["ann", "bob"], [])
-    assert destination.erase(IS_SECRET, []) == 0
+    assert destination.erase(RowCondition(IS_SECRET).filter, []) == 0
 
 
 @pytest.mark.slow_after(1)
@@ -190,7 +191,7 @@ def test_erasure_removes_only_the_matching_rows(
     append(tmp_path, "ann", "bob")
     append(tmp_path, "ann", namespace=ODD_NAME)
     DeltaDestination(str(tmp_path)).compact()
-    assert DeltaDestination(str(tmp_path)).erase(condition, namespaces) == 3 - len(left)
+    assert DeltaDestination(str(tmp_path)).erase(RowCondition(condition).filter, namespaces) == 3 - len(left)
     assert read_users(tmp_path) == left
     append(tmp_path, "zoe")
     assert read_users(tmp_path) == [*left, "zoe"]
@@ -199,14 +200,19 @@ def test_erasure_removes_only_the_matching_rows(
 def test_condition_accepts_a_payload_that_is_not_json(tmp_path: Path) -> None:
     append(tmp_path, "ann", "zoe")
     condition = "payload_json IS NULL AND arguments IS NULL AND NOT 'ann' MEMBER OF (argument_values)"
-    assert (DeltaDestination(str(tmp_path)).erase(condition, []), read_users(tmp_path)) == (1, ["ann"])
+    assert (
+        DeltaDestination(str(tmp_path)).erase(RowCondition(condition).filter, []),
+        read_users(tmp_path),
+    ) == (1, ["ann"])
 
 
 def test_search_by_keywords_also_erases_tasks_that_have_the_value_only_in_their_metadata(
     tmp_path: Path,
 ) -> None:
     append(tmp_path, "ann", "zoe")
-    erased = DeltaDestination(str(tmp_path)).erase("LOWER('ZOE') MEMBER OF (keywords)", [])
+    erased = DeltaDestination(str(tmp_path)).erase(
+        RowCondition("LOWER('ZOE') MEMBER OF (keywords)").filter, []
+    )
     assert (erased, read_users(tmp_path)) == (1, ["ann"])
 
 
@@ -214,16 +220,16 @@ def test_invalid_conditions_erase_nothing(tmp_path: Path) -> None:
     append(tmp_path, "ann")
     for condition in ("", " ", "42", "attempts", "nope = 1", "true, true", "true; SELECT 1", "count(*) > 0"):
         with pytest.raises(ArchiveError):
-            DeltaDestination(str(tmp_path)).erase(condition, [])
+            DeltaDestination(str(tmp_path)).erase(RowCondition(condition).filter, [])
     assert read_users(tmp_path) == ["ann"]
 
 
 def test_erasure_fails_until_temporary_files_are_published(tmp_path: Path) -> None:
     archive, destination = stage(tmp_path, SECRET), DeltaDestination(str(tmp_path))
     with pytest.raises(ArchiveError):
-        destination.erase(IS_SECRET, [])
+        destination.erase(RowCondition(IS_SECRET).filter, [])
     destination.publish(archive)
-    assert (destination.erase(IS_SECRET, []), find_secret(tmp_path)) == (1, [])
+    assert (destination.erase(RowCondition(IS_SECRET).filter, []), find_secret(tmp_path)) == (1, [])
 
 
 def test_erasure_aborts_writes_in_progress_because_it_may_delete_their_files(tmp_path: Path) -> None:
@@ -231,7 +237,7 @@ def test_erasure_aborts_writes_in_progress_because_it_may_delete_their_files(tmp
         append(tmp_path, user)
     destination = DeltaDestination(str(tmp_path))
     appending, compacting = DeltaTable(tmp_path), DeltaTable(tmp_path)
-    destination.erase("false", [])
+    destination.erase(RowCondition("false").filter, [])
     archive = stage(tmp_path, "zoe")
     with pytest.raises(CommitFailedError):
         destination._append(archive, appending)

@@ -1,23 +1,21 @@
 """Selects archived rows by a condition that the operator of ``z4 archive --erase`` has written."""
 
 import re
+from functools import partial
 from typing import Final
 
 import duckdb
 import pyarrow as pa
 from duckdb.func import FunctionNullHandling
 
+from z4sql.archive.delta import TABLE_SCHEMA
 from z4sql.archive.destination import ArchiveError
-from z4sql.arguments import format_argument_values, format_arguments, format_keywords
+from z4sql.mysql.lowering.functions.python_code import python_code
+from z4sql.mysql.lowering.tree import Column
+from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS
+from z4sql.sql.executor.computed_columns import PYTHON_FUNCTIONS, compute_column
+from z4sql.sql.executor.extensions import register_extensions
 
-_COLUMNS: Final = """
-    *,
-    coalesce(nullif(json_extract_string(metadata, '/task'), ''), namespace) AS task_name,
-    format_arguments(coalesce(payload, '')) AS arguments,
-    format_argument_values(coalesce(payload, '')) AS argument_values,
-    lower(format_keywords(coalesce(payload, ''), coalesce(metadata, '{}'))) AS keywords,
-    try(decode(payload)::json) AS payload_json
-"""
 _MEMBER_OF: Final = (
     "CREATE MACRO member_of(value, cells) AS json_contains(cells::json, to_json(value::varchar))"
 )
@@ -33,43 +31,52 @@ _MYSQL_SYNTAX: Final = re.compile(
 class RowCondition:
     """A Boolean DuckDB expression over archived tasks, extended so that it can repeat a search in SQL.
 
-    The expression can name the computed columns that describe a task's call. It can also use
+    The expression can name the computed columns of ``archived_tasks``. It can also use
     ``'value' MEMBER OF (array)``, optionally with ``LOWER('value')``, and the collation
     ``utf8mb4_0900_ai_ci``.
 
     Raises:
-        ArchiveError: If `text` is not one Boolean expression over the columns of `schema`.
+        ArchiveError: If `text` is not one Boolean expression over the columns of the archive.
     """
 
-    def __init__(self, database: duckdb.DuckDBPyConnection, text: str, schema: pa.Schema) -> None:
+    def __init__(self, text: str) -> None:
+        database = duckdb.connect()
         self._database = database
         self._text = _MYSQL_SYNTAX.sub(_translate, text)
         database.execute("SET TimeZone = 'UTC'")
         database.execute(_MEMBER_OF)
 
-        blob = duckdb.sqltype("BLOB")
-        string = duckdb.sqltype("VARCHAR")
-        for function in (format_arguments, format_argument_values):
-            database.create_function(
-                function.__name__, function, [blob], string, null_handling=FunctionNullHandling.SPECIAL
-            )
-        database.create_function(format_keywords.__name__, format_keywords, [blob, string], string)
+        # The SQL server's own expressions compute the columns, so that a row has the same values in both.
+        register_extensions()
+        for code in python_code():
+            if code.name in PYTHON_FUNCTIONS:
+                database.create_function(
+                    code.name,
+                    code.call,
+                    [duckdb.sqltype(argument) for argument in code.arguments],
+                    duckdb.sqltype(code.result),
+                    null_handling=FunctionNullHandling.SPECIAL,
+                )
+
+        names = [column.name for column in ARCHIVED_TASKS.computed]
+        computed = [f"{compute_column(name, partial(Column, ''))} AS {name}" for name in names]
+        self._columns = ", ".join(["*", *computed])
 
         # Bind the condition to an empty table, so that a mistake is reported before any row is erased.
         try:
-            types = database.from_arrow(schema.empty_table()).project(_COLUMNS).project(self._text).types
+            bound = database.from_arrow(TABLE_SCHEMA.empty_table()).project(self._columns).project(self._text)
         except duckdb.Error as error:
             raise ArchiveError(f"invalid condition: {error}") from None
 
         # DuckDB would treat a number, such as a user ID on its own, as true for every row.
-        if [str(kind) for kind in types] != ["BOOLEAN"]:
+        if [str(kind) for kind in bound.types] != ["BOOLEAN"]:
             raise ArchiveError(
                 "invalid condition: expected a Boolean expression, such as '42' MEMBER OF (keywords)"
             )
 
     def filter(self, rows: pa.RecordBatchReader) -> duckdb.DuckDBPyRelation:
         """Return the rows that satisfy the condition."""
-        return self._database.from_arrow(rows).project(_COLUMNS).filter(self._text)
+        return self._database.from_arrow(rows).project(self._columns).filter(self._text)
 
 
 def _translate(found: re.Match[str]) -> str:

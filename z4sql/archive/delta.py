@@ -28,7 +28,6 @@ import pyarrow as pa
 from deltalake import CommitProperties, DeltaTable, Transaction, WriterProperties, write_deltalake
 from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
 
-from z4sql.archive.conditions import RowCondition
 from z4sql.archive.destination import ArchiveError, Destination, collect_finishes, to_url
 from z4sql.archive.parquet import ROW_GROUP_ROWS, SCHEMA
 from z4sql.archive.paths import DAY_PREFIX, DELTA_LOG
@@ -36,7 +35,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.urls import Redactor, strip_credentials
 
 _DAY: Final = pa.field("day", pa.date32())
-_TABLE_SCHEMA: Final = pa.schema(
+TABLE_SCHEMA: Final = pa.schema(
     [*(field.with_type(pa.int64()) if field.type == pa.uint32() else field for field in SCHEMA), _DAY]
 )
 """The columns of the table. Delta Lake has no unsigned integers."""
@@ -104,7 +103,7 @@ def _translate_location(location: str) -> tuple[str, dict[str, str]]:
 class DeltaDestination(Destination):
     """A local directory or object store prefix that holds an archive as a Delta Lake table."""
 
-    schema = _TABLE_SCHEMA.remove(_TABLE_SCHEMA.get_field_index(_DAY.name))
+    schema = TABLE_SCHEMA.remove(TABLE_SCHEMA.get_field_index(_DAY.name))
     _parts_folder = "_staging"
 
     def __init__(self, location: str) -> None:
@@ -200,14 +199,19 @@ class DeltaDestination(Destination):
                 )
             return days
 
-    def erase(self, condition: str, namespaces: Sequence[str], *, dry_run: bool = False) -> int:
+    def erase(
+        self,
+        select: Callable[[pa.RecordBatchReader], duckdb.DuckDBPyRelation],
+        namespaces: Sequence[str],
+        *,
+        dry_run: bool = False,
+    ) -> int:
         """Remove the rows that match a condition, and delete every data file that may still contain them.
 
         An erasure that was interrupted is completed by running it again.
 
         Args:
-            condition: A Boolean expression over the table's columns and the computed columns of tasks, as
-                `RowCondition` accepts it.
+            select: Returns the rows to erase, among rows with the columns of `TABLE_SCHEMA`.
             namespaces: The namespaces to search. If it is empty, all namespaces are searched.
             dry_run: Whether to count the rows without removing them.
 
@@ -215,15 +219,14 @@ class DeltaDestination(Destination):
             The number of rows that matched.
 
         Raises:
-            ArchiveError: If the condition is invalid, the table cannot be changed, or an archiver has left a
+            ArchiveError: If the condition fails, the table cannot be changed, or an archiver has left a
                 temporary file that may contain matching rows.
         """
-        with self._translate_errors(), duckdb.connect() as database:
-            selected = RowCondition(database, condition, _TABLE_SCHEMA)
+        with self._translate_errors():
             staged = self._list_staged_files()
 
             def erase_day(day: date, table: DeltaTable) -> int:
-                rows = selected.filter(_scan(table, day, namespaces, _TABLE_SCHEMA.names))
+                rows = select(_scan(table, day, namespaces, TABLE_SCHEMA.names))
                 keys = rows.project("namespace, id, finished_at").to_arrow_table()
                 if keys.num_rows and not dry_run:
                     _delete_rows(table, day, keys)
@@ -363,7 +366,7 @@ class DeltaDestination(Destination):
         url, options = _translate_location(self._secret_location)
         self._table = DeltaTable.create(
             url,
-            _TABLE_SCHEMA,
+            TABLE_SCHEMA,
             mode="ignore",
             partition_by=_DAY.name,
             configuration=_TABLE_PROPERTIES,
@@ -402,7 +405,7 @@ def _scan(
 
     stored = [field.name for field in table.schema().fields if field.name in columns]
     rows = table.scan(stored, condition)
-    schema = pa.schema(map(_TABLE_SCHEMA.field, columns))
+    schema = pa.schema(map(TABLE_SCHEMA.field, columns))
 
     def complete(batch: pa.RecordBatch) -> pa.RecordBatch:
         arrays = [batch[name] if name in stored else pa.nulls(len(batch)) for name in columns]

@@ -152,6 +152,10 @@ def _erase(options: argparse.Namespace) -> int:
             USAGE,
         )
 
+    # This needs the optional package deltalake, whose absence `_open_destination` has reported.
+    from z4sql.archive.conditions import RowCondition
+
+    condition = RowCondition(options.erase)
     unknown_names = set(options.names)
     if unknown_names:
         for archived_names in ArchiveReader(options.to).list_namespaces():
@@ -160,7 +164,7 @@ def _erase(options: argparse.Namespace) -> int:
     # Erase even if a namespace is unknown, because an interrupted erasure may have removed its last rows from
     # the table without deleting their files.
     table = cast("DeltaDestination", destination)
-    rows = table.erase(options.erase, options.names, dry_run=options.dry_run)
+    rows = table.erase(condition.filter, options.names, dry_run=options.dry_run)
 
     verb = "would erase" if options.dry_run else "erased"
     print(f"{verb} {format_count(rows, 'row')}")

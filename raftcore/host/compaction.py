@@ -8,13 +8,17 @@ module therefore also rewrites the files periodically to purge that data.
 
 import asyncio
 import math
+import os
 import time
 from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import structlog
 
-from raftcore.core.errors import Stalled
+from raftcore.core.errors import RaftError, Stalled
 from raftcore.core.progress import ProgressState
 from raftcore.core.types import Index, ShardId
 from raftcore.host.context import HostContext
@@ -36,8 +40,28 @@ Reclaiming rewrites all retained entries, which delays every fsync on that disk.
 large, and will be dropped soon.
 """
 _REWRITE_RETRY_S = 600.0
+_SILENT_WAITS = 3
+"""The number of ticks after which a rewrite logs what it waits for."""
 _PRESENT_ELECTION_TIMEOUTS = 10
 """How long the leader retains log entries for an unresponsive follower, in election timeouts."""
+
+
+@dataclass(slots=True)
+class _Purge:
+    """One rewrite of the files, which removes the data that was deleted before ``started_at``."""
+
+    started_at: datetime
+    read_indexes: dict[ShardId, Index] = field(default_factory=dict)
+    """For each shard, an applied index that covers all commands that were acknowledged before the start."""
+    log_targets: dict[ShardId, Index] = field(default_factory=dict)
+    """The index up to which each log must be compacted before the files are rewritten."""
+    old_files: list[Path] = field(default_factory=list)
+    waits: int = 0
+    """The number of ticks for which the purge has waited for the leaders, or later for `old_files`."""
+
+    def record_read(self, shard: ShardId, result: Index | RaftError) -> None:
+        if not isinstance(result, RaftError):
+            self.read_indexes.setdefault(shard, result)
 
 
 class Compactor:
@@ -52,13 +76,9 @@ class Compactor:
         self._reclaimed_s = 0.0
         self._reminders = Reminders()
         self._rewrite_due_s = 0.0
-        self._erasure_targets: dict[ShardId, Index] = {}
-        """The applied index of each shard when the purge that is in progress became due."""
-        self._rewrite_targets: dict[ShardId, Index] = {}
-        """The log index to which each shard must be compacted before deleted data is purged from disk.
-
-        The mapping is empty unless a purge is in progress.
-        """
+        self._purge: _Purge | None = None
+        self._unconfirmed: list[_Purge] = []
+        """The finished purges that are not logged yet, because some of their old files still exist."""
         self.is_saving = False
         """Whether the host is minimizing its disk usage.
 
@@ -74,6 +94,10 @@ class Compactor:
         to that schedule across restarts.
         """
         return self._context.config.snapshots / "rewritten"
+
+    @property
+    def _rewrite_targets(self) -> dict[ShardId, Index]:
+        return {} if self._purge is None else self._purge.log_targets
 
     def start(self) -> None:
         """Start the background task, and schedule the next periodic purge of deleted data from disk."""
@@ -121,6 +145,7 @@ class Compactor:
                 if config.rewrite_interval_s and time.monotonic() >= self._rewrite_due_s:
                     await self._rewrite()
                 await self._snapshots.expire()
+                self._unconfirmed = [purge for purge in self._unconfirmed if not _confirm(purge)]
             except Exception as error:
                 self._context.fail(error)
                 return
@@ -293,21 +318,24 @@ class Compactor:
         All applied entries are dropped from the logs first. If a follower still needs some of these entries,
         or a machine has not erased the data yet, the method returns early, and a later call continues.
         """
-        runners = [each for each in self._context.runners.values() if each.find_damage() is None]
+        runners = [runner for runner in self._context.runners.values() if not runner.stopped]
+        if any(runner.find_damage() is not None for runner in runners):
+            return
         if self._context.config.scrub_interval_s and any(math.isinf(each.scrubbed_s) for each in runners):
             # Rewriting a damaged state halts it. Wait for the first scrub, or every restart would do so.
             return
 
-        targets = self._rewrite_targets
+        purge = self._purge or _Purge(datetime.fromtimestamp(time.time(), UTC))
+        self._purge = purge
+        targets = purge.log_targets
         try:
-            # Wait until the states have no trace of the data that was deleted before this purge became due.
-            for runner in runners:
-                is_first_attempt = runner.shard not in self._erasure_targets
-                index = self._erasure_targets.setdefault(runner.shard, runner.applied)
-                if not await runner.has_erased(index):
-                    if is_first_attempt:
-                        log.info("rewrite_waits_for_leader", shard=runner.shard)
-                    return
+            # Wait until the states have no trace of the data that was deleted before the purge started.
+            waiting = [runner.shard for runner in runners if not await self._has_erased(runner, purge)]
+            if waiting:
+                purge.waits += 1
+                if purge.waits == _SILENT_WAITS:
+                    log.info("rewrite_waits_for_leader", shards=waiting)
+                return
 
             # Drop the applied entries from the logs. The first sync of each shard fixes its target.
             for runner in runners:
@@ -322,20 +350,32 @@ class Compactor:
             if not await self._reclaim():
                 raise Stalled("the log cannot be rewritten now")
             for runner in runners:
-                await runner.rewrite()
+                purge.old_files += await runner.rewrite()
                 self._notify_reclaimed(runner)
         except Stalled as error:
             log.warning("rewrite_postponed", error=str(error))
             retry_s = min(_REWRITE_RETRY_S, self._context.config.rewrite_interval_s)
             self._rewrite_due_s = time.monotonic() + retry_s
         else:
-            log.info("files_rewritten")
+            purge.waits = 0
+            self._unconfirmed.append(purge)
             self._schedule_rewrite()
         finally:
             self._loop.wake_applier()
 
-        targets.clear()
-        self._erasure_targets.clear()
+        self._purge = None
+
+    async def _has_erased(self, runner: ReplicaRunner, purge: _Purge) -> bool:
+        """Return True if a replica has applied and erased the deletions that preceded `purge`."""
+        index = purge.read_indexes.get(runner.shard)
+        if index is not None:
+            return await runner.has_erased(index)
+
+        # The replica may be behind, especially after a restart. Each tick repeats a read that has failed.
+        with suppress(RaftError):
+            runner.replica.read(partial(purge.record_read, runner.shard))
+            self._loop.wake(runner)
+        return False
 
     def _schedule_rewrite(self) -> None:
         self._rewrite_due_s = time.monotonic() + self._context.config.rewrite_interval_s
@@ -371,3 +411,16 @@ class Compactor:
             if reclaimed:
                 log.info("state_space_reclaimed", shard=runner.shard)
                 self._notify_reclaimed(runner)
+
+
+def _confirm(purge: _Purge) -> bool:
+    """Log the end of a purge and return True, unless a backup, a query or a transfer still has old files."""
+    purge.old_files = [path for path in purge.old_files if os.path.exists(path)]
+    if not purge.old_files:
+        log.info("files_rewritten", deleted_before=f"{purge.started_at:%Y-%m-%dT%H:%M:%S.%fZ}")
+        return True
+
+    purge.waits += 1
+    if purge.waits == _SILENT_WAITS:
+        log.info("rewrite_waits_for_readers", path=str(purge.old_files[0]))
+    return False

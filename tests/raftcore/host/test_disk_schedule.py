@@ -8,7 +8,9 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from structlog.testing import capture_logs
 
+from raftcore.core.errors import NotLeader
 from raftcore.host import compaction
 from raftcore.host.config import HostConfig
 from tests.raftcore.host.joining_world import VirtualLoop
@@ -23,10 +25,11 @@ class IdleHost:
     def __init__(self, path: Path, *, retained_bytes: int = 0, **settings: Any) -> None:
         self.reclaims_s: list[float] = []
         self.erased_index = 0
+        self.has_leader = True
         state = SimpleNamespace(membership=SimpleNamespace(members=[]), first_index=100, applied=9)
         self.runner = SimpleNamespace(
             shard=1,
-            replica=SimpleNamespace(state=state),
+            replica=SimpleNamespace(state=state, read=self._read),
             log_sizes=SimpleNamespace(above=lambda _: retained_bytes),
             applied=9,
             applied_bytes=0,
@@ -35,7 +38,7 @@ class IdleHost:
             find_damage=lambda: None,
             has_erased=AsyncMock(side_effect=lambda index: index <= self.erased_index),
             sync=AsyncMock(return_value=9),
-            rewrite=AsyncMock(),
+            rewrite=AsyncMock(return_value=[]),
         )
         names = ("state_sync_interval_s", "reclaim_interval_s", "reclaim_bytes")
         defaults = {name: HostConfig.__dataclass_fields__[name].default for name in names}
@@ -44,6 +47,9 @@ class IdleHost:
         self.compactor: Any = compaction.Compactor(context, Mock(), AsyncMock())
         self.compactor._compact, self.compactor._notify_reclaimed = Mock(), Mock()
         self.compactor._reclaim = self._reclaim
+
+    def _read(self, done: Any) -> None:
+        done(self.runner.applied if self.has_leader else NotLeader())
 
     async def _reclaim(self) -> bool:
         self.reclaims_s.append(asyncio.get_running_loop().time())
@@ -103,4 +109,30 @@ def test_each_rewrite_waits_for_the_erasure_of_the_data_that_was_deleted_before_
         await host.compactor.stop()
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(check())
+
+
+@pytest.mark.parametrize("obstacle", ["no leader", "damage", "checkpoint"])
+def test_rewrite_is_not_logged_while_deleted_data_may_remain(tmp_path: Path, obstacle: str) -> None:
+    async def check() -> None:
+        host = IdleHost(tmp_path, rewrite_interval_s=100)
+        checkpoint = tmp_path / "checkpoint"
+        host.erased_index = 9
+        host.runner.rewrite.return_value = [checkpoint]
+        host.has_leader = obstacle != "no leader"
+        host.runner.find_damage = lambda: OSError() if obstacle == "damage" else None
+        if obstacle == "checkpoint":
+            checkpoint.touch()
+
+        host.compactor.start()
+        await asyncio.sleep(150)
+        assert "files_rewritten" not in [entry["event"] for entry in entries]
+
+        host.has_leader, host.runner.find_damage = True, lambda: None
+        checkpoint.unlink(missing_ok=True)
+        await asyncio.sleep(5)
+        assert entries[-1]["event"] == "files_rewritten"
+        await host.compactor.stop()
+
+    with capture_logs() as entries, asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(check())

@@ -512,3 +512,23 @@ def test_manifest_is_replaced_before_it_grows_large(tmp_path):
 
     with closing(Store.open(tmp_path, wal=False)) as store:
         assert store.get(key) == b"value of " + key
+
+
+def test_rewrite_leaves_a_deleted_key_in_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The MANIFEST has the last key of each table file, and a compaction retains the rows of a snapshot."""
+    monkeypatch.setattr(kv, "_SNAPSHOT_TIMEOUT_S", 0)
+    with closing(Store.open(tmp_path, wal=False)) as store:
+        put(store, b"kept", b"secret")
+        store.flush()
+        snapshot = store.snapshot()
+        batch = Batch()
+        batch.delete(b"secret")
+        store.write(batch)
+        with pytest.raises(Stalled):
+            store.rewrite()
+
+        del snapshot
+        old_files = store.rewrite()
+        wait_for(lambda: not any(map(Path.exists, old_files)), "the deletion of the old files")
+        assert [path.name for path in tmp_path.iterdir() if b"secret" in path.read_bytes()] == []
+        assert list(store.keys(b"", b"\xff\xff")) == [b"kept"]

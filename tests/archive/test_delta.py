@@ -182,6 +182,7 @@ def test_erasure_leaves_no_trace_in_any_file(tmp_path: Path) -> None:
         ("'bob' MEMBER OF (metadata->'$.*') OR arguments = 'x''ann'' MEMBER OF ('", [], ["ann", "ann"]),
         ("""argument_values LIKE '%"ÁNN"%' COLLATE utf8mb4_0900_ai_ci""", [], ["bob"]),
         ("LOWER('Ann') MEMBER OF (keywords) AND lower( 'N' ) = task_name", [], ["ann", "bob"]),
+        ("contains(lower(concat_ws(' ', *COLUMNS(*))), 'bob')", [], ["ann", "ann"]),
         ("attempts = 1 AND payload_json->>'$.to' = 'ann'", [], ["bob"]),
     ],
 )

@@ -1,5 +1,6 @@
 """Tests that the retained plan of a short scan is reused, and gives the same result as a streamed scan."""
 
+import threading
 from contextlib import closing
 from dataclasses import replace
 from datetime import timedelta, timezone
@@ -20,6 +21,7 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.executor.scanned_relations import ShortRelation
 from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.reading.search import Lookup
 
 LAST_US = 253_402_300_799_000_000  # The last second of the year 9999.
 CONTEXT = StatementContext(NOW_US)
@@ -153,6 +155,8 @@ async def test_plan_serves_only_one_user_grant_and_session(world):
     "form",
     [
         "SELECT MAX(payload), GROUP_CONCAT(payload) FROM all_tasks WHERE id = '{}'",
+        "SELECT payload, ROW_NUMBER() OVER () FROM all_tasks WHERE id = '{}' ORDER BY payload",
+        "SELECT payload FROM all_tasks WHERE id = '{}' LIMIT 1",
         "SELECT DISTINCT payload FROM all_tasks WHERE id = '{}' LIMIT 1",
         "SELECT payload FROM all_tasks WHERE id = '{}' ORDER BY payload LIMIT 1",
         "SELECT payload, RANK() OVER (ORDER BY payload) FROM all_tasks WHERE id = '{}' ORDER BY payload",
@@ -175,3 +179,17 @@ async def test_search_with_a_limit_reads_no_further_than_its_rows_when_it_scans(
         result = await world.service.run(parse(text), text, CONTEXT)
         assert [batch.num_rows async for batch in result.batches] == [1]
         assert result.scanned_rows() < 1_000
+
+
+async def test_index_is_never_searched_on_the_event_loop(world, monkeypatch):
+    threads = []
+    find_slots = Lookup.find_slots
+
+    def record_thread(*arguments):
+        threads.append(threading.current_thread())
+        return find_slots(*arguments)
+
+    monkeypatch.setattr(Lookup, "find_slots", record_thread)
+    await world.run(SEARCH.format(value="ada7"))
+    assert threads
+    assert threading.current_thread() not in threads

@@ -5,16 +5,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.sql.searches import (
-    random_payload,
-)
+from tests.sql.reuse import start_cached
+from tests.sql.searches import random_payload
 from tests.sql.service import create_service, run_query
 from tests.tasks.clock_offset import OFFSET_US, set_initial_offset
 from tests.tasks.search_index import catch_up
 from tests.tasks.task_log import TaskLog
 from z4sql.mysql.context import StatementContext
-from z4sql.mysql.parser.grammar import parse
-from z4sql.mysql.result import ResultSet
 from z4sql.sql.executor.executor import QuerySettings
 from z4sql.sql.executor.query_run import QueryRun
 from z4sql.sql.planner.requests import AccessPath
@@ -60,10 +57,7 @@ class SearchWorld:
     async def compare(self, sql: str, context: StatementContext | None = None) -> Outcome:
         """Run a query, from the statement cache if possible, and assert that a scan finds the same rows."""
         context = context or StatementContext(self.log.wall_us)
-        known = self.service.find_cached(sql, frozenset())
-        result = None if known is None else await self.service.run_cached(known, context)
-        if not isinstance(result, ResultSet):
-            result = await self.service.run(parse(sql), sql, context, cache=True)
+        result = await start_cached(self.service, sql, context)
         batches = [[column.to_pylist() for column in batch.columns] async for batch in result.batches]
         rows = [row for columns in batches for row in zip(*columns, strict=True)]
         assert rows == await run_query(self.plain, sql, context), sql

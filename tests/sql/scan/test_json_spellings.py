@@ -14,6 +14,7 @@ import pytest
 
 from tests.celery_payloads import celery_payload
 from tests.sql.json_spellings import NUMBERS, STRINGS, random_constant, random_document, random_spelling
+from tests.sql.reuse import compare_other_literals
 from tests.sql.scan.search_world import FIRST_US, SearchWorld
 from tests.sql.searches import prefer_index
 from tests.sql.service import create_service, run_query
@@ -137,6 +138,7 @@ async def test_index_finds_the_rows_of_a_scan_for_any_spelling(world: SearchWorl
     add_awkward_tasks(world, choose)
 
     found_by_index: Counter[str] = Counter()
+    reused = 0
     for _ in range(200):
         field, condition = random_spelling(choose)
         shape = choose.choice(SHAPES)
@@ -157,7 +159,9 @@ async def test_index_finds_the_rows_of_a_scan_for_any_spelling(world: SearchWorl
             assert isinstance(await run_or_fail(world.plain, sql, context), int), sql
         else:
             found_by_index[shape] += outcome.used_index and bool(outcome.rows)
+            reused += await compare_other_literals(world.service, sql, context)
 
+    assert reused >= 5
     assert found_by_index.total() >= 25, found_by_index
     assert len(+found_by_index) >= 7, found_by_index
 

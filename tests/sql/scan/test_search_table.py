@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.sql.reuse import compare_other_literals
 from tests.sql.scan.search_world import FIRST_US, SearchWorld
 from tests.sql.searches import SCALARS, VALUES, prefer_index, quote
 from tests.sql.service import run_query
@@ -50,6 +51,7 @@ async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_chang
     prefer_index(monkeypatch)
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
     choose, found_by_index = random.Random(seed), 0
+    reused = 0
     for step in range(40):
         text, argument = choose.choice(VALUES), choose.choice(SCALARS)
         world.write_randomly(choose, text, argument)
@@ -70,7 +72,9 @@ async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_chang
             (f"value IN ({', '.join(values)})", " OR ".join(f"{one} = value" for one in values))
         )
         context = StatementContext(world.log.wall_us, grant=Grant(choose.choice((("*",), ("a", "c")))))
-        outcome = await world.compare(f"SELECT namespace, id, input FROM search WHERE {condition}", context)
+        search = f"SELECT namespace, id, input FROM search WHERE {condition}"
+        outcome = await world.compare(search, context)
+        reused += await compare_other_literals(world.service, search, context)
         sql = (
             "SELECT namespace, id, IFNULL(NULLIF(arguments, ''), metadata), keywords, id, unique_key,"
             " request_id FROM all_tasks ORDER BY state = 'done', deliver_at, id"
@@ -87,6 +91,7 @@ async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_chang
             await world.compare(f"SELECT id FROM search WHERE value LIKE {pattern} OR value = {values[-1]}")
         found_by_index += outcome.used_index and bool(outcome.rows)
     assert found_by_index >= 12
+    assert reused >= 15
 
 
 @pytest.mark.slow_after(1)

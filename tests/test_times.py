@@ -160,6 +160,8 @@ def test_relative_times_distinguish_past_and_future() -> None:
         ("120/m", "2 per second"),
         ("5 per 10 seconds", "30 per minute"),
         ("1000/day", "1000 per day"),
+        ("100 per 7 minutes", "100 per 7 minutes"),
+        ("10/week", "10 per week"),
         ("1 per 1h30m", "16 per day"),
         ("1e-7/sec", "1e-07 per second"),
     ],

@@ -15,13 +15,15 @@ from z4sql.access.users import format_password_hashes, new_token, password_hashe
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, Task, Worker
 
-ADMIN, READER, TEAM, NEWCOMER, MAILER = (new_token() for _ in range(5))
+ADMIN, READER, TEAM, NEWCOMER, MAILER, TWO_APPS, WATCHER = (new_token() for _ in range(7))
 USERS = {
     "admin": ('["admin"]', '["*"]', ADMIN),
     "reader": ('["read"]', '["*"]', READER),
     "team": ('["operate"]', '["mail_*", "coded.some"]', TEAM),
     "mailer": ('["produce", "consume"]', '["mail_*"]', MAILER),
     "newcomer": ('["read"]', '["nothing_yet_*"]', NEWCOMER),
+    "two_apps": ('["read", "produce"]', '["shop.*", "mail.*"]', TWO_APPS),
+    "watcher": ('["read"]', '["mail.x"]', WATCHER),
 }
 PASSWORD = "correct horse: battery"
 ERROR = "connection to smtp.example.com:587 refused"

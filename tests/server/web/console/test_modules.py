@@ -20,6 +20,7 @@ from z4sql.sql.catalog.z4_tables import TASKS
 from z4sql.sql.planner.mistakes import find_mistakes
 from z4sql.sql.planner.planner import Planner
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask
+from z4sql.times import format_rate
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(NODE is None, reason="Node.js 26 is not installed")]
 MODULES = Path(__file__).parents[4] / "z4sql" / "server" / "web" / "console"
@@ -136,9 +137,18 @@ def test_json_is_indented_without_changing_its_tokens(module_dir: Path) -> None:
 
 
 def test_configured_values_are_not_rounded(module_dir: Path) -> None:
-    script = "return [...given.map(module.formatExactDuration), module.formatRate(100 / 60)]"
-    formatted = run_script(module_dir, "times.js", script, [907_200_000, 37_800_000, 1_500, 0])
-    assert formatted == ["10 d 12 h", "10 h 30 min", "1 s 500 ms", "0 ms", "100 per minute"]
+    durations = {"10 d 12 h": 907_200_000, "10 h 30 min": 37_800_000, "1 s 500 ms": 1_500, "0 ms": 0}
+    rates = [100 / 60, 100 / 420, 1 / 7, 10 / 604_800, 0.123456]
+    script = """
+        const [texts, rates] = given;
+        const parsed = texts.map(module.parseDuration);
+        return [parsed, parsed.slice(0, 4).map(module.formatExactDuration), rates.map(module.formatRate)];
+    """
+    assert run_script(module_dir, "times.js", script, [[*durations, "7", "1d 2", "3M", "-1s"], rates]) == [
+        [*durations.values(), None, None, None, None],
+        list(durations),
+        [format_rate(rate) for rate in rates],
+    ]
 
 
 def test_local_time_that_is_skipped_or_repeated_needs_an_offset(

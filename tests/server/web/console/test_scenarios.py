@@ -614,7 +614,7 @@ def test_single_changes_can_be_undone_and_errors_preserve_input(
     attempts = dialog.get_by_label("Max attempts")
     attempts.fill("0")
     press(page, "Save")
-    expect(dialog.get_by_role("alert")).to_contain_text("max_attempts")
+    expect(dialog.get_by_role("alert")).to_contain_text("Max attempts")
     attempts.fill("3")
     dialog.get_by_label("On dead").check()
     env.client.namespaces.set("mail_edit", min_backoff=timedelta(seconds=2))

@@ -481,11 +481,14 @@ def test_unchanged_forms_change_nothing(shop: Shop, console: ConsoleBrowser) -> 
 def test_forms_keep_inherited_values_and_offer_only_an_exact_undo(
     shop: Shop, console: ConsoleBrowser
 ) -> None:
-    def save(panel: str, label: str, value: str) -> None:
+    def save(panel: str, label: str, value: str, *, deletes: bool = False) -> None:
         page.evaluate("document.querySelector('.toasts').replaceChildren()")
         section(page, panel).get_by_role("button", name="Edit").click()
         page.get_by_role("dialog").get_by_label(re.compile(f"^{label}")).first.fill(value)
         press(page, "Save")
+        if deletes:
+            page.get_by_label("Delete these tasks").check()
+            press(page, "Save")
         expect(toasts).to_contain_text("Saved")
 
     namespaces = shop.client.namespaces
@@ -511,14 +514,14 @@ def test_forms_keep_inherited_values_and_offer_only_an_exact_undo(
     expect(page.locator("dialog label", has_text="Dead retention")).to_contain_text("inherited")
     expect(page.get_by_label("Dead retention")).to_have_value("")
     press(page, "Close")
-    save("Settings", "Dead retention", "60")
+    save("Settings", "Dead retention", "60s", deletes=True)
     expect(toasts).to_have_text("Saved")
 
     open_view(page, "#/namespaces/own.*")
     press(page, "Pause")
     expect(page.locator("dialog .matches")).to_have_text("own.mail")
     press(page, "Close")
-    save("Settings", "Retention", "3600")
+    save("Settings", "Retention", "1h", deletes=True)
     expect(toasts).to_have_text("Saved")
 
     open_view(page, "#/namespaces/own.mail")

@@ -6,12 +6,16 @@
 let authorization = null;
 // True once this page may display a user's data. From then on, only a reload changes the user.
 let hasSession = false;
+// True if the token came from a password login. The peer forgets such a token when it restarts.
+let isPasswordLogin = false;
+// The key in `sessionStorage` that tells the reloaded page why it asks the user to sign in.
+export const SESSION_ENDED = "z4-session-ended";
 
 // Discard the page with all its data. `hash` is the view to open after the next sign-in.
 function restart(hash = location.hash) {
   authorization = null;
   document.body.replaceChildren();
-  history.replaceState(null, "", `${location.pathname}${hash}`);
+  history.replaceState(history.state, "", `${location.pathname}${hash}`);
   location.reload();
 }
 
@@ -19,13 +23,13 @@ let onCredentials = () => {};
 const tabs = new BroadcastChannel("z4-authorization");
 tabs.addEventListener("message", ({ data }) => {
   if (data === "wanted") {
-    if (hasSession && authorization) tabs.postMessage({ authorization });
+    if (hasSession && authorization) tabs.postMessage({ authorization, isPasswordLogin });
   } else if (data === "signed out") {
     restart("");
   } else if (data === "signed in") {
     restart();
   } else if (!authorization) {
-    authorization = data.authorization;
+    ({ authorization, isPasswordLogin } = data);
     onCredentials();
   }
 });
@@ -51,12 +55,15 @@ export const decodeText = (encoded) => {
   }
 };
 
+const toBasic = (user, password) => `Basic ${encodeBase64(`${user}:${password}`)}`;
+
 // Sign in and resolve to the session. A password is sent only once, in exchange for a session token.
 export const signIn = async ({ token = "", user = "", password = "" }) => {
   // A header cannot contain other characters, and no token does.
   if (/[^ -~]/.test(token)) throw new ApiError(401, {});
 
-  authorization = token ? `Bearer ${token}` : `Basic ${encodeBase64(`${user}:${password}`)}`;
+  authorization = token ? `Bearer ${token}` : toBasic(user, password);
+  isPasswordLogin = !token;
   try {
     const current = await fetchSession();
     if (current.token) authorization = `Bearer ${current.token}`;
@@ -67,6 +74,33 @@ export const signIn = async ({ token = "", user = "", password = "" }) => {
     throw error;
   }
 };
+
+// Replace the token of a password login that has ended, without reloading the page.
+export async function renewSession(user, password) {
+  const { token } = await sendRequest("v1/session", undefined, { login: toBasic(user, password) });
+  authorization = `Bearer ${token}`;
+}
+
+// `ask` is called when a password login has ended. It resolves to true after `renewSession`, or else to false.
+/** @type {{ask: () => Promise<boolean>, asking: Promise<boolean> | null}} */
+export const renewal = { ask: async () => false, asking: null };
+
+// Resolve to true if the session has been renewed. Otherwise, discard the page.
+async function handleEndedSession() {
+  if (isPasswordLogin) {
+    renewal.asking ??= renewal.ask();
+    const isRenewed = await renewal.asking;
+    renewal.asking = null;
+    if (isRenewed) return true;
+  }
+  sessionStorage.setItem(SESSION_ENDED, "true");
+  restart();
+  return false;
+}
+
+// Return true if a session's user has access to a name, or to all names that match a pattern.
+export const isGranted = ({ namespaces }, name) =>
+  namespaces.some((granted) => (granted.endsWith("*") ? name.startsWith(granted.slice(0, -1)) : granted === name));
 
 // End the session in every tab, and revoke the token of a password login.
 export async function signOut() {
@@ -90,9 +124,15 @@ export function requestCredentialsFromTabs(callback) {
   tabs.postMessage("wanted");
 }
 
+// The peer's messages for these reasons name request fields that the user has never seen.
+const CONFLICTS = {
+  KEY_CHANGED: "Another user has changed or deleted this key in the meantime. Nothing was changed.",
+  WRONG_ETAG: "This task has changed in the meantime. Nothing was changed.",
+};
+
 export class ApiError extends Error {
   constructor(status, content) {
-    super(content.message ?? `the peer responded with HTTP status ${status}`);
+    super(CONFLICTS[content.reason] ?? content.message ?? `the peer responded with HTTP status ${status}`);
     this.status = status;
     this.code = content.code;
     this.reason = content.reason;
@@ -122,20 +162,19 @@ export const abortViewRequests = () => {
 // How far the oldest data of the current view may be behind the cluster. The console accepts stale data, and says so.
 export const staleness = { lag_ms: 0 };
 
-async function sendRequest(
-  path,
-  body,
-  {
+async function sendRequest(path, body, options = {}) {
+  const {
     method = body === undefined ? "GET" : "POST",
     reason = "",
+    login = "",
     cancelWithView = false,
     requestTimeout_ms = 35_000,
     unreachableMessage = "This peer is not responding.",
     returnsText = false,
-  } = {},
-) {
+  } = options;
+  const credentials = login || authorization;
   /** @type {Record<string, string>} */
-  const headers = authorization ? { authorization } : {};
+  const headers = credentials ? { authorization: credentials } : {};
   if (body !== undefined) headers["content-type"] = "application/json";
   if (reason?.trim()) {
     headers["z4-reason"] = encodeURIComponent(reason.trim().toWellFormed());
@@ -169,8 +208,11 @@ async function sendRequest(
     content = { message: text.trim() };
   }
 
-  // The token has expired or was removed.
-  if (response.status === 401 && hasSession) restart();
+  // The token has expired or was removed. The peer has not executed the request, so it can be repeated.
+  if (response.status === 401 && hasSession && !login) {
+    const isRenewed = authorization !== null && (authorization !== credentials || (await handleEndedSession()));
+    if (isRenewed) return sendRequest(path, body, options);
+  }
   if (!response.ok) throw new ApiError(response.status, content);
 
   staleness.lag_ms = Math.max(staleness.lag_ms, Number(content.lag_ms ?? response.headers.get("z4-lag-ms")));

@@ -2,8 +2,8 @@
 
 import { showDialog, h, reasonField, table } from "./dom.js";
 import { download } from "./download.js";
-import { call, fetchExport, literal, placeholders, queryRows } from "./api.js";
-import { formatCount, plural } from "./times.js";
+import { LONG_TIMEOUT_MS, call, fetchExport, literal, placeholders, queryRows } from "./api.js";
+import { formatCount, parseTimestamp, plural } from "./times.js";
 
 const MAX_IDS = 100_000;
 const CHANGE_BATCH_SIZE = 500;
@@ -25,8 +25,7 @@ export const BULK_ACTIONS = {
     submitLabel: "Redrive",
     done: "redriven",
     states: REDRIVABLE_STATES,
-    describe: async (names) =>
-      `Dead tasks become due immediately. Canceled and expired tasks wait until they are due. Attempt counts are reset. ${await describeWorkers(names)}`,
+    describe: async (names, tasks) => `${describeRedrive(tasks)} ${await describeWorkers(names)}`,
   },
   cancel: {
     label: "Cancel",
@@ -46,6 +45,29 @@ export const BULK_ACTIONS = {
     describe: () => "These tasks are deleted permanently.",
   },
 };
+
+function describeRedrive(tasks) {
+  const sentences = [];
+  const waiting = ["canceled", "expired"].filter((name) => tasks.some(({ state }) => state === name));
+  if (tasks.some(({ state }) => state === "dead")) sentences.push("Dead tasks become due immediately.");
+  if (waiting.length) sentences.push(`The ${waiting.join(" and ")} tasks wait until they are due.`);
+  sentences.push("Attempt counts are reset.");
+
+  const { length } = tasks.filter(({ expire_at }) => expire_at && parseTimestamp(expire_at) <= Date.now());
+  if (length) sentences.push(`The deadline of ${plural(length, "task")} has passed, and is removed.`);
+  return sentences.join(" ");
+}
+
+// Return the unique keys of the tasks that a redrive has not changed, because another task holds their key.
+async function findHeldKeys(batch) {
+  const rows = await queryRows(
+    `SELECT id, finished_at, unique_key FROM tasks WHERE namespace = ? AND id IN (${placeholders(batch)}) AND unique_key <> ''`,
+    [batch[0].namespace, ...batch.map(({ id }) => id)],
+    { timeout_ms: LONG_TIMEOUT_MS, consistency: "linearizable" },
+  );
+  const finishedAt = new Map(batch.map(({ id, finished_at }) => [id, finished_at]));
+  return rows.filter(({ id, finished_at }) => finished_at === finishedAt.get(id)).map(({ unique_key }) => unique_key);
+}
 
 async function describeWorkers(names) {
   const batch = names.slice(0, MAX_NAMESPACES);
@@ -75,9 +97,9 @@ async function findEligibleTasks(change, selection, { isAll, tasks: picked }) {
   if (picked.length) filter += ` AND id ${isAll ? "NOT IN" : "IN"} (${picked.map(({ id }) => literal(id)).join(", ")})`;
 
   const matched = listMatchers(selection).map(({ matched: expression }, index) => `${expression} AS matched_${index}`);
-  const columns = `namespace, id, state, deliver_at, group_name, batch, after_batch, batch_result, scope, ${matched.join(", ")}`;
+  const columns = `namespace, id, state, deliver_at, expire_at, finished_at, group_name, batch, after_batch, batch_result, scope, ${matched.join(", ")}`;
   const tasks = await selection.fetchAll(columns, MAX_IDS + 1, filter);
-  if (tasks.length) return { tasks, states };
+  if (tasks.length) return tasks;
 
   const hint =
     change === "redrive" && states.length === 1 ? " To redrive canceled or expired tasks, filter by that state." : "";
@@ -211,10 +233,11 @@ async function exportTasks(tasks) {
 export async function runBulkAction(change, selection, picks = { isAll: true, tasks: [] }) {
   const { submitLabel, done, danger, describe } = BULK_ACTIONS[change];
   const address = location.hash;
-  const { tasks, states } = await findEligibleTasks(change, selection, picks);
+  const tasks = await findEligibleTasks(change, selection, picks);
   const eligible = tasks.slice(0, MAX_IDS);
+  const states = BULK_ACTIONS[change].states.filter((name) => eligible.some(({ state }) => state === name));
   const names = [...new Set(eligible.map(({ namespace }) => namespace))];
-  const effect = await describe(names);
+  const effect = await describe(names, eligible);
   // During the requests, the user may have opened another view or dialog.
   if (location.hash !== address || document.querySelector("dialog[open]")) return null;
 
@@ -230,12 +253,20 @@ export async function runBulkAction(change, selection, picks = { isAll: true, ta
   // After a failed call, another submission continues with that call. Only the first export has all tasks.
   const calls = planCalls(change, eligible);
   const outcome = { changed: 0, skipped: 0, repeated: 0, unknown: 0, file: "" };
+  const heldKeys = [];
   const summarize = () => {
     const { changed, skipped, repeated, unknown, file } = outcome;
     const remaining = eligible.length - changed - skipped - repeated - unknown;
 
     let summary = `${formatCount(changed)}${unknown || remaining ? ` of ${formatCount(eligible.length)}` : ""} ${done}`;
-    if (skipped) summary += `, ${formatCount(skipped)} skipped because their state changed`;
+    if (heldKeys.length) {
+      const examples = `${heldKeys.slice(0, 3).join(", ")}${heldKeys.length > 3 ? ", ..." : ""}`;
+      summary += `, ${formatCount(heldKeys.length)} skipped because another task holds their unique key (${examples})`;
+    }
+    if (skipped > heldKeys.length) {
+      const cause = change === "run_now" ? "their state changed or their deadline passed" : "their state changed";
+      summary += `, ${formatCount(skipped - heldKeys.length)} skipped because ${cause}`;
+    }
     if (repeated) summary += `, ${formatCount(repeated)} already ${done} or skipped`;
     if (unknown) summary += `, ${formatCount(unknown)} with an unknown outcome`;
     if (remaining) summary += `, ${formatCount(remaining)} not attempted`;
@@ -259,6 +290,11 @@ export async function runBulkAction(change, selection, picks = { isAll: true, ta
     outcome.changed += changed;
     outcome[wasSent ? "repeated" : "skipped"] += batch.length - changed;
     progress.value += batch.length;
+
+    // The call has succeeded, so a failure to find the reason must not repeat it.
+    if (change === "redrive" && !wasSent && changed < batch.length) {
+      heldKeys.push(...(await findHeldKeys(batch).catch(() => [])));
+    }
   };
 
   await showDialog({

@@ -36,6 +36,7 @@ const cells = ({ namespace, at, kind, user, address, reason, task_id: id, tasks,
     id
       ? [" ", h("a", { class: "mono", href: toTask(namespace, id) }, `…${id.slice(-7)}`)]
       : Number(tasks) > 0 && ` ${plural(tasks, "task")}`,
+    namespace?.endsWith("*") && [" ", h("span", { class: "tag" }, namespace)],
     " ",
     h("span", { class: "muted" }, localizeTimestamps(describeDetail(detail))),
   ),

@@ -2,7 +2,7 @@
 
 import { capitalize, clusterView } from "./cluster.js";
 import { expireDeferred, resetDeferred } from "./deferred.js";
-import { UNCHANGED, button, h, disableActions, icon, logo, readField, stateIcon } from "./dom.js";
+import { UNCHANGED, button, h, disableActions, icon, logo, readField, showDialog, stateIcon } from "./dom.js";
 import { errorListView, errorView } from "./errors.js";
 import { findTaskAddress } from "./filters.js";
 import { installShortcuts } from "./keyboard.js";
@@ -25,9 +25,12 @@ import {
   ApiError,
   UnreachableError,
   AbortedError,
+  SESSION_ENDED,
   requestCredentialsFromTabs,
   clearStorage,
   fetchHealth,
+  renewSession,
+  renewal,
   signIn as authenticate,
   fetchSession,
   signOut,
@@ -502,8 +505,36 @@ function updateFooter() {
 const UNREVOKED =
   "You are signed out in this browser, but the peer did not confirm it. The token of a password login may remain valid for up to a day.";
 
+const ENDED = "Your session has ended, because the peer has restarted or your token is no longer valid.";
+
+// Ask for the password instead of reloading the page, if that would discard a form or a query.
+renewal.ask = async () => {
+  if (!document.querySelector("dialog[open], .editor, .reschedule:not([hidden])")) return false;
+
+  const password = h("input", { name: "password", type: "password", required: true, autocomplete: "current-password" });
+  const renewing = showDialog({
+    title: "Sign in again",
+    body: [
+      h("p", {}, `${ENDED} Sign in to continue with what you have entered.`),
+      h("label", { class: "labeled-input" }, `Password of ${session.user}`, password),
+    ],
+    submitLabel: "Sign in",
+    run: async () => {
+      await renewSession(session.user, password.value).catch((error) => {
+        throw error.status === 401 ? new Error("Invalid password.") : error;
+      });
+      return true;
+    },
+  });
+  password.closest("dialog")?.classList.add("concealing");
+  password.focus();
+  return Boolean(await renewing);
+};
+
 function showSignIn() {
-  const errorMessage = h("p", { class: "bad", role: "alert" }, parseRoute().query.has("unrevoked") && UNREVOKED);
+  const errorMessage = h("p", { class: "bad", role: "alert" });
+  if (parseRoute().query.has("unrevoked")) errorMessage.append(UNREVOKED);
+  else if (sessionStorage.getItem(SESSION_ENDED)) errorMessage.append(ENDED);
   const field = (title, attributes) => h("label", {}, title, h("input", attributes));
   const methods = {
     token: [field("Token", { name: "token", type: "password", required: true, autocomplete: "current-password" })],
@@ -666,8 +697,17 @@ function renderLayout() {
   );
 }
 
+// A page cannot delete the entries of its history, whose addresses contain searches and queries. Each entry therefore
+// gets an ID that is deleted with the user's other data, and loses its address if it is visited after that.
+function guardHistoryEntry() {
+  const owner = localStorage.getItem("z4-history");
+  if (history.state && history.state !== owner) history.replaceState(null, "", "#/");
+  if (session) history.replaceState(owner, "");
+}
+
 installShortcuts(main, Object.values(VIEWS));
 addEventListener("hashchange", () => {
+  guardHistoryEntry();
   // Open dialogs and in-flight requests belong to the previous view.
   document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
   abortViewRequests();
@@ -707,6 +747,9 @@ function onSignedIn(newSession) {
     history.replaceState(null, "", "#/");
   }
   localStorage.setItem("z4-user", user);
+  localStorage.setItem("z4-history", localStorage.getItem("z4-history") ?? String(Math.random()));
+  guardHistoryEntry();
+  sessionStorage.removeItem(SESSION_ENDED);
 
   main.replaceChildren();
   refresh({ force: true });
@@ -714,5 +757,6 @@ function onSignedIn(newSession) {
   setInterval(updateAgeNote, 1000);
 }
 
+guardHistoryEntry();
 renderLayout();
 start();

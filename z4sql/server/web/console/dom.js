@@ -226,6 +226,7 @@ export const showDialog = ({ title, body, submitLabel, danger = false, run }) =>
         if (error.reason === "TASK_HELD" && !event.target.elements.force) errorMessage.after(forceField());
         submitButton.disabled = false;
         dismissButton.textContent = "Close";
+        submitButton.scrollIntoView({ block: "nearest" });
       }
     };
 

@@ -62,6 +62,14 @@ const replaceSelectionHandler = EditorView.domEventHandlers({
   },
 });
 
+// Tab accepts the selected completion, or else the first. Without completions, it moves the focus.
+const runCompletionKey = (name, view) => completionKeymap.find(({ key }) => key === name)?.run(view);
+const ACCEPT_WITH_TAB = {
+  key: "Tab",
+  run: (view) =>
+    runCompletionKey("Enter", view) || (runCompletionKey("ArrowDown", view) && runCompletionKey("Enter", view)),
+};
+
 // Create the editor. `schema` maps tables to columns. `run` is called on Ctrl+Enter, and `onChange` after each edit.
 export function createEditor(text, { schema, run, onChange }) {
   const node = h("div", { class: "code" });
@@ -86,14 +94,15 @@ export function createEditor(text, { schema, run, onChange }) {
       drawSelection(),
       bracketMatching(),
       closeBrackets(),
-      autocompletion(),
+      // Enter starts a new line, unless the user has selected a completion with the arrow keys.
+      autocompletion({ selectOnOpen: false }),
       sql({ dialect: MySQL, schema, defaultTable: "tasks", upperCaseKeywords: true }),
       syntaxHighlighting(HIGHLIGHT_STYLE),
       THEME,
       EditorView.lineWrapping,
       EditorView.updateListener.of(({ docChanged, state }) => docChanged && onChange(state.doc.toString())),
       EditorView.contentAttributes.of({ "aria-label": "Query" }),
-      keymap.of([...closeBracketsKeymap, ...completionKeymap, ...historyKeymap, ...defaultKeymap]),
+      keymap.of([ACCEPT_WITH_TAB, ...closeBracketsKeymap, ...completionKeymap, ...historyKeymap, ...defaultKeymap]),
     ],
   });
   return {

@@ -148,7 +148,7 @@ export async function errorListView({ query }, context) {
     const href = toError(group.fingerprint, selection.params);
     return [
       twoLines(
-        h("a", { class: "mono", href, title: group.error }, group.error || "no error message"),
+        h("a", { class: "mono message", href, title: group.error }, group.error || "no error message"),
         `${group.hasSeveralMessages ? "One of several messages, in " : ""}${mergeLists(group.names)}`,
       ),
       trendOf && sparkline(trendOf(group.fingerprint)),

@@ -99,9 +99,9 @@ async function listSimilarSearches(text, bounds, isEmpty) {
   const searches = [];
   if (value.isExact || value.isPartial || ID_END.test(text)) return searches;
 
-  // The table `search` ignores accents, so it has the other spellings.
-  const sql = `SELECT DISTINCT value FROM search WHERE ${bounds} AND value = ${literal(value.text)}`;
-  for (const { value: spelling } of (await queryRows(sql, [], SUMMARY_OPTIONS)).slice(0, MAX_SPELLINGS)) {
+  // The table `search` ignores accents, so it has the other spellings. DISTINCT must not ignore them.
+  const sql = `SELECT DISTINCT value COLLATE utf8mb4_0900_bin AS spelling FROM search WHERE ${bounds} AND value = ${literal(value.text)}`;
+  for (const { spelling } of (await queryRows(sql, [], SUMMARY_OPTIONS)).slice(0, MAX_SPELLINGS)) {
     const term = key ? `${key}:${spelling}` : spelling;
     if (spelling !== value.text.toLowerCase()) searches.push([`with the other spelling “${spelling}”`, [term]]);
   }

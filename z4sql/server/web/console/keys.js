@@ -15,7 +15,7 @@ import {
   viewHeader,
 } from "./dom.js";
 import { toKeys } from "./links.js";
-import { call } from "./api.js";
+import { call, isGranted } from "./api.js";
 import { formatPayload } from "./payloads.js";
 import { formatCount, plural, formatExactDuration } from "./times.js";
 
@@ -24,8 +24,27 @@ const PAGE_SIZE = 200;
 const PREVIEW_CHARS = 160;
 const MAX_VALUE_CHARS = 65_536;
 
-// Default to the user's first namespace, because a user restricted to some namespaces cannot list all keys.
-const defaultPrefix = ({ namespaces }) => (namespaces.includes("*") ? "" : (namespaces[0] ?? "").replace(/\*$/, ""));
+// Return the prefix of the user's first pattern that matches `key`. Without a key, any pattern matches. A user who
+// is restricted to some namespaces cannot list all keys.
+function choosePrefix({ namespaces }, key) {
+  const prefixes = namespaces.filter((name) => name.endsWith("*")).map((name) => name.slice(0, -1));
+  if (prefixes.includes("")) return "";
+  return prefixes.find((prefix) => key === undefined || key.startsWith(prefix)) ?? key ?? "";
+}
+
+const fetchKey = (key) =>
+  call("KeyValue/GetKey", { key }).catch((error) => {
+    if (error.status !== 404) throw error;
+  });
+
+// Read a page of keys. Only a pattern permits a listing, so the keys that a user may read by name are read one by one.
+async function fetchPage(session, prefix, after) {
+  const names = session.namespaces.filter((name) => !name.endsWith("*") && name.startsWith(prefix));
+  if (isGranted(session, `${prefix}*`) || !names.length) {
+    return call("KeyValue/ListKeys", { prefix, after, limit: PAGE_SIZE });
+  }
+  return { keys: (await Promise.all(names.sort().map(fetchKey))).filter(Boolean), more: false };
+}
 
 const showEditDialog = (entry, run) => {
   const { editable } = entry ? formatPayload({ payload: entry.value }) : { editable: "" };
@@ -72,12 +91,11 @@ function keyPanel(entry, { hasRole, runAction }) {
   const confirmAndDelete = async () => {
     const isConfirmed = await confirmAction(
       `Delete ${entry.key}?`,
-      "Clients that watch this key are notified immediately.",
+      "The key is deleted permanently, and clients that watch it are notified immediately.",
       "Delete",
     );
     if (!isConfirmed) return null;
-    await call("KeyValue/DeleteKey", { key: entry.key, expectedVersion: entry.version });
-    return undoable(0);
+    return call("KeyValue/DeleteKey", { key: entry.key, expectedVersion: entry.version });
   };
   const remove = () => runAction(confirmAndDelete, "Deleted");
 
@@ -96,19 +114,15 @@ function keyPanel(entry, { hasRole, runAction }) {
 }
 
 export async function keysView({ query }, context) {
-  const prefix = query.get("prefix") ?? defaultPrefix(context.session);
+  const prefix = query.get("prefix") ?? choosePrefix(context.session, query.get("key") ?? undefined);
   const selected = query.get("key");
   const after = query.get("after") ?? "";
-  const page = await call("KeyValue/ListKeys", { prefix, after, limit: PAGE_SIZE });
+  const page = await fetchPage(context.session, prefix, after);
 
   // The selected key needs its own request only if it can exist without being on this page.
   const isListComplete = !page.more && !after && selected?.startsWith(prefix);
   let entry = page.keys.find(({ key }) => key === selected);
-  if (!entry && selected && !isListComplete) {
-    entry = await call("KeyValue/GetKey", { key: selected }).catch((error) => {
-      if (error.status !== 404) throw error;
-    });
-  }
+  if (!entry && selected && !isListComplete) entry = await fetchKey(selected);
 
   const add = () =>
     context.runAction(async () => {
@@ -120,7 +134,9 @@ export async function keysView({ query }, context) {
         });
         return request.key;
       });
-      if (created !== null) location.hash = toKeys({ prefix: created.startsWith(prefix) ? prefix : "", key: created });
+      if (created === null) return null;
+
+      location.hash = toKeys({ prefix: created.startsWith(prefix) ? prefix : undefined, key: created });
       return created;
     }, "Saved");
 

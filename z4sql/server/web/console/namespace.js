@@ -1,6 +1,6 @@
 // The page of one namespace or pattern, with its tasks, workers, limits and settings.
 
-import { QUERY_TIMEOUT, call, describeShown, isSqlDown, placeholders, queryRows } from "./api.js";
+import { QUERY_TIMEOUT, call, describeShown, isGranted, isSqlDown, literal, placeholders, queryRows } from "./api.js";
 import { changesPanel } from "./changes.js";
 import { legend } from "./charts.js";
 import { countLink, countsChart, fetchChart, fetchCounts, fetchStoredCounts } from "./counts.js";
@@ -19,10 +19,10 @@ import {
   table,
   viewHeader,
 } from "./dom.js";
-import { toErrors, toNamespaces } from "./links.js";
-import { schedulesPanel } from "./schedules.js";
+import { toErrors, toNamespace, toNamespaces } from "./links.js";
+import { fetchSchedules, schedulesPanel } from "./schedules.js";
 import { TaskSelection } from "./selection.js";
-import { editKeyLimits, editSettings, setPaused } from "./settings.js";
+import { editKeyLimits, editSettings, fetchNamespace, setPaused } from "./settings.js";
 import { TASK_COLUMNS, taskTable } from "./task_table.js";
 import { quote } from "./terms.js";
 import {
@@ -172,12 +172,15 @@ function describeArchiveProgress({ archivedUntil }) {
 }
 
 function settingsPanel(name, settings, { hasRole, runAction }) {
+  const edit = () => runAction(() => editSettings(name), "Saved");
+  const heading = ["Settings", hasRole("operate") && actionButton("Edit", edit, "quiet")];
+  if (settings.isAbsent) return panel(heading, "", placeholder("This pattern has no settings of its own yet."));
+
   const retention = (seconds) => (seconds ? formatExactDuration(seconds * 1000) : "none (finished tasks are deleted)");
   const backoff = [settings.minBackoffMs, settings.maxBackoffMs].map(formatExactDuration).join(" to ");
-  const edit = () => runAction(() => editSettings(name), "Saved");
 
   return panel(
-    ["Settings", hasRole("operate") && actionButton("Edit", edit, "quiet")],
+    heading,
     "",
     h(
       "dl",
@@ -215,18 +218,39 @@ function recentErrorsPanel(selection, tasks) {
   return panel(heading, "failing or dead tasks", tasks.length ? taskTable(tasks) : placeholder("No errors"));
 }
 
+// Link to the pattern of a namespace's application, such as shop.* for shop.mail.
+function applicationLink(name, session) {
+  const pattern = name.replace(/\..*/s, ".*");
+  return pattern !== name && isGranted(session, pattern) && [link(pattern, toNamespace(pattern)), " / "];
+}
+
+// Render the changes of a namespace. If it was created during the pause of a pattern, only the pattern has that change.
+function recentChangesPanel(name, { paused, createdAt }) {
+  const conditions = ["namespace = ?"];
+  const params = [name];
+  if (paused && createdAt) {
+    const characters = [...name];
+    const patterns = ["*", ...characters.map((_, index) => `${characters.slice(0, index + 1).join("")}*`)];
+    const ofPatterns = `namespace IN (${patterns.map(literal).join(", ")}) AND namespace <> ?`;
+    conditions.push(`${ofPatterns} AND kind = 'paused' AND at = (
+      SELECT MAX(at) FROM changes WHERE ${ofPatterns} AND kind IN ('paused', 'resumed') AND at <= ?)`);
+    params.push(name, name, createdAt.replace("T", " ").replace("Z", ""));
+  }
+  return changesPanel("Recent changes", conditions, params, "No changes have been recorded.");
+}
+
 export async function namespaceView({ names: [name] }, context) {
-  const { hasRole, runAction } = context;
+  const { hasRole, runAction, session } = context;
   const selection = TaskSelection.inNamespace(name);
   const aroundNow = selection.with({ from: "-6h", to: "+6h" });
 
   const [settings, counts, bars, subscriptions, latest, schedulePage, lanes, batches, quotaPage] = await Promise.all([
-    call("Admin/GetNamespace", { namespace: name }),
+    fetchNamespace(name),
     orUnavailable(fetchStoredCounts(selection)),
     orUnavailable(fetchCounts(aroundNow).then((around) => around.charted && fetchChart(around))),
     fetchSubscriptions(name),
     orUnavailable(fetchRecentErrors(selection)),
-    call("Schedules/ListSchedules", { namespace: name }),
+    fetchSchedules({ namespace: name }),
     orUnavailable(queryRows(LANES_QUERY, [name])),
     orUnavailable(fetchBatches(name)),
     call("Admin/ListQuotas", { namespace: name }),
@@ -241,7 +265,7 @@ export async function namespaceView({ names: [name] }, context) {
     nodes: [
       viewHeader(
         [
-          h("div", { class: "crumbs" }, link("Namespaces", toNamespaces()), " / "),
+          h("div", { class: "crumbs" }, link("Namespaces", toNamespaces()), " / ", applicationLink(name, session)),
           h("h1", {}, name),
           isPaused && pausedTag(pausedUntil ? `paused until ${formatZoned(pausedUntil)}` : "paused"),
           settings.maxConcurrency === 0 && pausedTag("paused by concurrency limit"),
@@ -267,7 +291,7 @@ export async function namespaceView({ names: [name] }, context) {
           lanes.length > 0 && lanesPanel(name, lanes, context),
           batches.length > 0 && batchesPanel(batches),
           quotaPage.quotas.length > 0 && quotasPanel(quotaPage.quotas),
-          changesPanel("Recent changes", ["namespace = ?"], [name], "No changes have been recorded."),
+          recentChangesPanel(name, settings),
         ),
         settingsPanel(name, settings, context),
       ),

@@ -20,6 +20,7 @@ import {
 import { SUMMARY_OPTIONS } from "./filters.js";
 import { encodeListItem, toErrors, toNamespace, toNamespaces } from "./links.js";
 import { TaskSelection } from "./selection.js";
+import { isPattern } from "./settings.js";
 import { escapeLike, quote } from "./terms.js";
 import { formatCount, formatDuration, formatPercent } from "./times.js";
 
@@ -49,6 +50,19 @@ function fetchTaskNames(namespaces) {
     "GROUP BY namespace, task_name ORDER BY task_name",
     { ...SUMMARY_OPTIONS, max_rows: 10_000 },
   );
+}
+
+// Give each pattern among `rows` the numbers of the tasks in the namespaces that it matches, as on its page.
+async function addPatternCounts(rows) {
+  const patterns = rows.filter(({ name }) => isPattern(name));
+  if (!patterns.length) return;
+
+  const sums = await queryRows(
+    `SELECT pattern.name, ${COUNTED_STATES.map((state) => `SUM(item.tasks_${state}) AS ${state}`).join(", ")}
+FROM namespaces AS pattern JOIN namespaces AS item ON LOCATE(LEFT(pattern.name, CHAR_LENGTH(pattern.name) - 1), item.name) = 1
+WHERE pattern.name IN (${patterns.map(({ name }) => literal(name)).join(", ")}) GROUP BY pattern.name`,
+  );
+  for (const row of patterns) Object.assign(row, sums.find(({ name }) => name === row.name));
 }
 
 function numberCells(row, selection) {
@@ -87,10 +101,8 @@ function namespaceTable(namespaces, taskNames, { badges, workers, params }) {
       const ofName = selection.withTerm(`task:${quote(row.task_name)}`);
       return [link(row.task_name, ofName.href, "task-name"), ...numberCells(row, ofName), ""];
     });
-    return [
-      [title, ...numberCells(item, selection), workers ? countCell(workers.get(item.name)) : muted("unknown")],
-      ...nameRows,
-    ];
+    const workerCount = workers ? countCell(workers.get(item.name)) : muted("unknown");
+    return [[title, ...numberCells(item, selection), isPattern(item.name) ? "" : workerCount], ...nameRows];
   });
 
   const headings = Object.entries(COLUMNS).map(([sort, [title, kind]]) => [
@@ -102,6 +114,7 @@ function namespaceTable(namespaces, taskNames, { badges, workers, params }) {
 
 function explainEmptyList(name, onlyWithAlerts, total) {
   if (onlyWithAlerts) return "No namespace has alerts.";
+  if (isPattern(name)) return `No namespace matches ${name}.`;
   if (name) return `None of the ${formatCount(total)} namespaces contains ${name} in its name.`;
   return "A namespace is created with its first task.";
 }
@@ -119,13 +132,15 @@ export async function namespaceListView({ query }) {
       `SELECT name, paused AS is_paused, max_concurrency, ${STORED_STATES.map((state) => `tasks_${state} AS ${state}`).join(", ")}, COUNT(*) OVER () AS fitting
 FROM namespaces WHERE name LIKE ?${only ? ` AND ${hasAlert}` : ""}
 ORDER BY ${hasAlert} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, name LIMIT ${MAX_ROWS}`,
-      [`%${escapeLike(name)}%`],
+      [isPattern(name) ? `${escapeLike(name.slice(0, -1))}%` : `%${escapeLike(name)}%`],
     ),
     queryRows("SELECT namespace, COUNT(DISTINCT name) AS n FROM consumers GROUP BY namespace", [], {
       max_rows: 10_000,
     }).catch(() => null),
   ]);
 
+  await addPatternCounts(results);
+  const namespaces = results.filter((row) => !isPattern(row.name));
   const matchCount = results[0]?.fitting ?? 0;
   const workers = connected && new Map(connected.map(({ namespace, n }) => [namespace, n]));
   const navigate = (changes) => {
@@ -145,7 +160,7 @@ ORDER BY ${hasAlert} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, nam
 
   // The counts of the namespaces are displayed at once, whereas the task names need a scan.
   const render = (taskNames) => namespaceTable(results, taskNames, { badges, workers, params });
-  const storedTasks = results.reduce((sum, row) => sum + sumStates(row), 0);
+  const storedTasks = namespaces.reduce((sum, row) => sum + sumStates(row), 0);
   const offerTaskNames = () =>
     h(
       "p",
@@ -156,7 +171,7 @@ ORDER BY ${hasAlert} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, nam
   const loadTaskNames = () =>
     deferred("task names", {
       maxAge_ms: STATISTICS_MAX_AGE_MS,
-      load: () => fetchTaskNames(results),
+      load: async () => (namespaces.length ? fetchTaskNames(namespaces) : []),
       loading: h("div", {}, render([])),
       render,
       renderError: ({ message }) => [render([]), placeholder(`Task names and run times are unavailable: ${message}`)],
@@ -184,6 +199,7 @@ ORDER BY ${hasAlert} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, nam
           h("input", { name: "name", value: name, placeholder: "contains..." }),
         ),
         h("button", { class: "button" }, "Search"),
+        isPattern(name) && link(`Open ${name}`, toNamespace(name), "button"),
       ),
       h(
         "section",

@@ -14,7 +14,7 @@ import {
   viewHeader,
 } from "./dom.js";
 import { toNamespace, toSchedules, toTask } from "./links.js";
-import { call } from "./api.js";
+import { call, placeholders, queryRows } from "./api.js";
 import {
   formatCount,
   formatDateTime,
@@ -24,6 +24,7 @@ import {
   plural,
   zoneName,
 } from "./times.js";
+import { toggleWithUndo } from "./undo.js";
 
 const SHOWN_TIMES = 3;
 const SKIP_CAUSES = {
@@ -34,11 +35,33 @@ const SKIP_CAUSES = {
 };
 const lines = (items) => items.filter(Boolean).map((item) => h("div", {}, item));
 
-function nextRuns({ paused, error, nextTimes }) {
+// Read a page of schedules. SQL, if it is available, adds the latest manual run and the pause of the namespace.
+export async function fetchSchedules(request) {
+  const page = await call("Schedules/ListSchedules", request);
+  const names = [...new Set(page.schedules.map(({ namespace }) => namespace))];
+  if (!names.length) return page;
+
+  const query = (sql) => queryRows(sql, names).catch(() => []);
+  const [paused, runs] = await Promise.all([
+    query(`SELECT name FROM namespaces WHERE paused AND name IN (${placeholders(names)})`),
+    query(`SELECT * FROM (
+  SELECT namespace, detail->>'$.schedule' AS name, at, task_id,
+    ROW_NUMBER() OVER (PARTITION BY namespace, detail->>'$.schedule' ORDER BY at DESC) AS n
+  FROM changes WHERE kind = 'schedule_run' AND namespace IN (${placeholders(names)})) AS runs WHERE n = 1`),
+  ]);
+  for (const item of page.schedules) {
+    item.isNamespacePaused = paused.some(({ name }) => name === item.namespace);
+    item.manualRun = runs.find(({ namespace, name }) => namespace === item.namespace && name === item.name);
+  }
+  return page;
+}
+
+function nextRuns({ paused, error, nextTimes, isNamespacePaused }) {
   if (paused) return pausedTag();
 
   const times = nextTimes.slice(0, SHOWN_TIMES).map((at) => formatDateTime(parseTimestamp(at)));
   return [
+    isNamespacePaused && h("div", {}, pausedTag("namespace paused")),
     error && h("div", { class: "state s-failing", title: error }, stateIcon("failing"), "failing"),
     times.length ? lines(times) : "finished",
   ];
@@ -56,6 +79,11 @@ const outcomeLine = (namespace, { at, kind, count, taskId, taskState }) => {
   ];
 };
 
+const manualRunLine = ({ namespace, at, task_id: id }) => [
+  h("span", { class: "state" }, stateIcon("created"), link("run manually", toTask(namespace, id))),
+  muted(` ${formatRelative(parseTimestamp(at))}`),
+];
+
 const skippedCount = ({ skipped }) => {
   const counts = Object.entries(SKIP_CAUSES).map(([cause, text]) => ({ count: Number(skipped?.[cause] ?? 0), text }));
   const title = counts.map(({ count, text }) => `${text}: ${formatCount(count)}`).join("\n");
@@ -64,11 +92,13 @@ const skippedCount = ({ skipped }) => {
 
 function actions({ namespace, name, paused }, runAction) {
   const change = (kind) => () => call("Schedules/ChangeSchedule", { namespace, name, [kind]: {} });
+  const fetchSchedule = () => call("Schedules/GetSchedule", { namespace, name, linearizable: true });
+  const toggle = () => toggleWithUndo(fetchSchedule, "paused", !paused, (isOn) => change(isOn ? "pause" : "resume")());
   const describeCreated = ({ taskId }) => ["Task created. ", link("View it", toTask(namespace, taskId))];
   return lines([
     paused
-      ? actionButton("Resume", () => runAction(change("resume"), "Schedule resumed", change("pause")), "quiet")
-      : actionButton("Pause", () => runAction(change("pause"), "Schedule paused", change("resume")), "quiet"),
+      ? actionButton("Resume", () => runAction(toggle, "Schedule resumed"), "quiet")
+      : actionButton("Pause", () => runAction(toggle, "Schedule paused"), "quiet"),
     actionButton("Run now", () => runAction(change("runNow"), describeCreated), "quiet"),
   ]);
 }
@@ -97,7 +127,10 @@ export function schedulesPanel({ schedules, nextPageToken }, { hasRole, runActio
           ),
         ]),
         nextRuns(item),
-        lines(item.recent.slice(0, SHOWN_TIMES).map((outcome) => outcomeLine(item.namespace, outcome))),
+        lines([
+          item.manualRun && manualRunLine(item.manualRun),
+          ...item.recent.slice(0, SHOWN_TIMES).map((outcome) => outcomeLine(item.namespace, outcome)),
+        ]),
         formatCount(item.tasks),
         skippedCount(item),
         ...(canChange ? [actions(item, runAction)] : []),
@@ -108,7 +141,7 @@ export function schedulesPanel({ schedules, nextPageToken }, { hasRole, runActio
 }
 
 export async function schedulesView({ query }, context) {
-  const page = await call("Schedules/ListSchedules", { pageToken: query.get("page") ?? "" });
+  const page = await fetchSchedules({ pageToken: query.get("page") ?? "" });
   const links = [
     page.nextPageToken && h("a", { href: toSchedules({ page: page.nextPageToken }) }, "Next"),
     query.get("page") && h("a", { href: toSchedules() }, "First page"),

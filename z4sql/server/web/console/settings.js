@@ -4,7 +4,8 @@ import { LONG_TIMEOUT_MS, call, decodeText, queryRows } from "./api.js";
 import { UNCHANGED, confirmChange, h, muted, reasonField, showDialog } from "./dom.js";
 import { matchNamespaces } from "./selection.js";
 import { escapeLike } from "./terms.js";
-import { plural } from "./times.js";
+import { formatExactDuration, parseDuration, plural } from "./times.js";
+import { undoUnlessChanged } from "./undo.js";
 
 const MAX_LISTED = 1000;
 
@@ -12,14 +13,14 @@ const MAX_LISTED = 1000;
 // The server parses the settings for which that value is a string. If it is false, the setting is a checkbox.
 const SETTINGS = [
   ["maxAttempts", "Max attempts", "before a task is marked dead"],
-  ["ackDeadlineSeconds", "Lease duration", "seconds; a worker can override it"],
-  ["attemptTimeoutMs", "Attempt timeout", "milliseconds; 0 means no timeout"],
+  ["ackDeadlineSeconds", "Lease duration", "such as 30s; a worker can override it"],
+  ["attemptTimeoutMs", "Attempt timeout", "such as 5min; 0 means no timeout"],
   ["maxSnoozes", "Max snoozes", "before each snooze counts as an attempt"],
-  ["minBackoffMs", "Min backoff", "milliseconds before the first retry"],
+  ["minBackoffMs", "Min backoff", "before the first retry, such as 500ms"],
   ["backoffMultiplier", "Backoff multiplier", "applied after each retry"],
-  ["maxBackoffMs", "Max backoff", "milliseconds"],
-  ["retentionSeconds", "Retention", "seconds; 0 deletes finished tasks immediately"],
-  ["deadRetentionSeconds", "Dead retention", "seconds; until it is set, 14 days or the retention, whichever is longer"],
+  ["maxBackoffMs", "Max backoff", "such as 1h"],
+  ["retentionSeconds", "Retention", "such as 7d; 0 deletes finished tasks immediately"],
+  ["deadRetentionSeconds", "Dead retention", "until it is set, 14 days or the retention, whichever is longer"],
   ["maxConcurrency", "Max concurrency", "running tasks; 0 pauses delivery", -1],
   ["rateLimitText", "Rate limit", "such as 100 per minute", ""],
   ["burst", "Burst", "tasks that may start together", 0],
@@ -34,6 +35,14 @@ const KEY_LIMITS = [
   ["burst", "Burst", "tasks that may start together", 0],
 ];
 
+// The settings that delete tasks if they are shortened, and the tasks that each one covers.
+const RETENTIONS = {
+  retentionSeconds: "tasks, except dead ones, that finished",
+  deadRetentionSeconds: "tasks that died",
+};
+
+// Return the milliseconds in the unit of a duration's field, or undefined for any other field.
+const unitOf = (field) => ({ Ms: 1, Seconds: 1000 })[/(Ms|Seconds)$/.exec(field)?.[0]];
 const toSnakeCase = (field) => field.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
 const isInherited = (values, field) => values.inherited.includes(toSnakeCase(field).replace(/_text$/, ""));
 
@@ -69,12 +78,21 @@ const toOption = (field) => toSnakeCase(field).replace(/^attempt_|_(ms|seconds|t
 function settingInput(field, values, unsetValue) {
   if (unsetValue === false) return h("input", { name: field, type: "checkbox", checked: values[field] });
 
-  const type = unsetValue === "" ? "text" : "number";
-  const value = values[field] ?? "";
+  const unit_ms = unitOf(field);
+  const isKnown = values[field] !== undefined;
+  const value = unit_ms && isKnown ? formatExactDuration(values[field] * unit_ms) : (values[field] ?? "");
+  const input = {
+    name: field,
+    type: unit_ms || unsetValue === "" ? "text" : "number",
+    step: "any",
+    autocomplete: "off",
+    oninput: ({ target }) => target.classList.add("edited"),
+  };
+  if (values.isAbsent) return h("input", { ...input, placeholder: "unchanged" });
+
   const none = field.startsWith("burst") ? "none" : "no limit";
-  if (isInherited(values, field))
-    return h("input", { name: field, type, step: "any", placeholder: value === "" ? none : value });
-  return h("input", { name: field, type, step: "any", required: unsetValue === undefined, placeholder: none, value });
+  if (isInherited(values, field)) return h("input", { ...input, placeholder: value === "" ? none : value });
+  return h("input", { ...input, required: unsetValue === undefined, placeholder: none, value });
 }
 
 const settingFields = (fields, values, declared = new Set()) =>
@@ -94,20 +112,57 @@ const settingFields = (fields, values, declared = new Set()) =>
     ),
   );
 
-// Return the request fields for the inputs of a dialog that differ from their initial values.
-function readEdits(dialog, fields) {
+function readDuration(text, title, unit_ms) {
+  const duration_ms = parseDuration(text);
+  if (duration_ms === null) throw new Error(`${title}: write a number with a unit, such as 7d, 12h, 5min or 30s.`);
+  if (duration_ms % unit_ms) throw new Error(`${title}: must be a whole number of seconds.`);
+  return duration_ms / unit_ms;
+}
+
+// Return the request fields for the inputs of a dialog that differ from their initial values. The namespaces of a
+// pattern may have other values, so for a pattern, a value that was typed again counts too.
+function readEdits(dialog, fields, isForPattern) {
   const edits = {};
-  for (const [field, , , unsetValue] of fields) {
-    const { value, defaultValue, checked, defaultChecked } = dialog.querySelector("form").elements[field];
+  for (const [field, title, , unsetValue] of fields) {
+    const { value, defaultValue, checked, defaultChecked, classList } = dialog.querySelector("form").elements[field];
     const text = value.trim();
     const isCheckbox = unsetValue === false;
-    if (isCheckbox ? checked === defaultChecked : text === defaultValue) continue;
+    const isRetyped = isForPattern && text !== "" && classList.contains("edited");
+    if (isCheckbox ? checked === defaultChecked : text === defaultValue && !isRetyped) continue;
 
     if (isCheckbox) edits[field] = checked;
     else if (text === "") edits[field] = unsetValue;
+    else if (unitOf(field)) edits[field] = readDuration(text, title, unitOf(field));
     else edits[field] = unsetValue === "" ? text : Number(text);
   }
   return edits;
+}
+
+// Describe the tasks that `edits` may delete, or return an empty string. The namespaces of a pattern may have any
+// retention.
+function describeDeletion(edits, before, isForPattern) {
+  const shortened = Object.keys(RETENTIONS).filter(
+    (field) => field in edits && (isForPattern || edits[field] < before[field]),
+  );
+  const describe = (field) => `${RETENTIONS[field]} more than ${formatExactDuration(edits[field] * 1000)} ago`;
+  return shortened.map(describe).join(", and all ");
+}
+
+// Throw unless the user has confirmed exactly this deletion. The form then gets a checkbox for it.
+function requireConfirmation(deletion, form, dialog) {
+  if (!deletion || form.get("deletion") === deletion) return;
+
+  const checkbox = h("input", { type: "checkbox", name: "deletion", value: deletion });
+  dialog.querySelector(".deletion")?.remove();
+  dialog.querySelector(".actions").before(h("label", { class: "check deletion" }, checkbox, "Delete these tasks"));
+  throw new Error(`This permanently deletes all ${deletion}. To confirm that, check the box and save again.`);
+}
+
+// Replace the names of request fields in an error with their labels, as in "max_attempts" and "maxAttempts".
+function useLabels(error, fields) {
+  const labels = new Map(fields.flatMap(([field, title]) => [field, toSnakeCase(field)].map((name) => [name, title])));
+  error.message = error.message.replace(/\w+/g, (word) => labels.get(word) ?? labels.get(`${word}_text`) ?? word);
+  throw error;
 }
 
 // Return the request fields that restore the values `before` the `edits`, or null if that is impossible.
@@ -122,9 +177,17 @@ function reverseEdits(fields, edits, before) {
   return reversal;
 }
 
+export const isPattern = (name) => name.endsWith("*");
+
+// Read the settings of a namespace. A pattern exists even before it has settings, in which case it `isAbsent`.
+export const fetchNamespace = (namespace, options) =>
+  call("Admin/GetNamespace", { namespace, ...options }).catch((error) => {
+    if (error.status !== 404 || !isPattern(namespace)) throw error;
+    return { isAbsent: true, inherited: [] };
+  });
+
 // A change would create a namespace that has been deleted, whereas this call fails.
-const fetchSettings = (namespace) => call("Admin/GetNamespace", { namespace, linearizable: true });
-const isPattern = (name) => name.endsWith("*");
+const fetchSettings = (namespace) => fetchNamespace(namespace, { linearizable: true });
 
 // List the namespaces that a change of `name` also changes. No single call can restore their different values.
 async function describeMatches(name) {
@@ -144,20 +207,48 @@ async function describeMatches(name) {
   ];
 }
 
-// Show a form for `fields`. `fetchValues` reads their values, and `send` changes some of them.
-async function edit({ title, fields, fetchValues, send, canUndo = true, loadBody }) {
+// Warn about the paused namespaces of a pattern whose pause is not that of the pattern.
+async function describeOwnPauses(name) {
+  if (!isPattern(name)) return null;
+
+  // A namespace that was paused already has no row for the pattern's pause. A new one inherits the pause without a row.
+  const sql = `WITH pause AS (
+  SELECT MAX(at) AS at FROM changes JOIN namespaces ON name = namespace WHERE namespace = ? AND kind = 'paused' AND paused)
+SELECT name FROM namespaces, pause WHERE ${matchNamespaces("name", [name])} AND name <> ? AND paused
+  AND (pause.at IS NULL OR created_at < pause.at AND name NOT IN (
+    SELECT namespace FROM changes, pause WHERE kind = 'paused' AND changes.at >= pause.at))
+ORDER BY name LIMIT ${MAX_LISTED}`;
+  const rows = await queryRows(sql, [name, name], { timeout_ms: LONG_TIMEOUT_MS, consistency: "linearizable" });
+  const names = rows.map((row) => row.name).join(", ");
+  return h(
+    "p",
+    { class: "warn own-pauses" },
+    `Resuming ${name} also ends every separate pause of these namespaces`,
+    names ? [". Paused separately: ", h("b", {}, names)] : ".",
+  );
+}
+
+// Show a form for `fields`. `fetchValues` reads their values, and `send` changes some of them and resolves to all.
+async function edit({ title, fields, fetchValues, send, isForPattern = false, loadBody }) {
   const address = location.hash;
   const body = await loadBody(await fetchValues());
   // During the requests, the user may have opened another view or dialog.
   if (location.hash !== address || document.querySelector("dialog[open]")) return null;
 
   const run = async (form, dialog) => {
-    const edits = readEdits(dialog, fields);
+    const edits = readEdits(dialog, fields, isForPattern);
     if (!Object.keys(edits).length) return UNCHANGED;
 
-    const reversal = reverseEdits(fields, edits, await fetchValues());
-    await send({ ...edits, reason: form.get("reason") });
-    return { undo: canUndo && reversal ? () => fetchValues().then(() => send(reversal)) : undefined };
+    const before = await fetchValues();
+    requireConfirmation(describeDeletion(edits, before, isForPattern), form, dialog);
+    const after = await send({ ...edits, reason: form.get("reason") }).catch((error) => useLabels(error, fields));
+
+    // Either a change of a retention or its reversal deletes tasks.
+    const reversal = reverseEdits(fields, edits, before);
+    if (isForPattern || !reversal || Object.keys(RETENTIONS).some((field) => field in edits)) return {};
+
+    const read = (values) => Object.keys(reversal).map((name) => (isInherited(values, name) ? null : values[name]));
+    return { undo: undoUnlessChanged(fetchValues, read, after, () => send(reversal)) };
   };
   return showDialog({ title, submitLabel: "Save", body: [body, reasonField()], run });
 }
@@ -168,9 +259,10 @@ export const editSettings = (namespace) =>
     fields: SETTINGS,
     fetchValues: () => fetchSettings(namespace),
     send: (changes) => call("Admin/UpdateNamespace", { namespace, ...changes }),
-    canUndo: !isPattern(namespace),
+    isForPattern: isPattern(namespace),
     loadBody: async (values) => [
       await describeMatches(namespace),
+      isPattern(namespace) && h("p", {}, "To give all of them a value that is shown here, type it again."),
       await fetchDeclared(namespace).then(
         (declared) => settingFields(SETTINGS, values, declared),
         ({ message }) => [
@@ -203,14 +295,20 @@ export function setPaused(namespace, paused, runAction) {
 
   const change = async (reason) => {
     const before = await fetchSettings(namespace);
-    await send({ paused }, reason);
-    return { undo: isPattern(namespace) ? undefined : () => fetchSettings(namespace).then(() => send(before)) };
+    const after = await send({ paused }, reason);
+    if (isPattern(namespace)) return {};
+
+    const fetchValues = () => fetchSettings(namespace);
+    const read = (values) => [values.paused, values.pausedUntil];
+    return { undo: undoUnlessChanged(fetchValues, read, after, () => send(before)) };
   };
 
   const verb = paused ? "Pause" : "Resume";
   const effect = paused ? "Its tasks are not delivered until you resume it." : "Its tasks are delivered again.";
-  const confirm = async () =>
-    confirmChange(`${verb} ${namespace}?`, effect, `${verb} the namespace`, change, await describeMatches(namespace));
+  const confirm = async () => {
+    const details = await Promise.all([describeMatches(namespace), describeOwnPauses(namespace)]);
+    return confirmChange(`${verb} ${namespace}?`, effect, `${verb} the namespace`, change, details);
+  };
   const needsConfirmation = paused || isPattern(namespace);
   return runAction(
     needsConfirmation ? confirm : change,

@@ -51,10 +51,10 @@ import {
 
 const LATEST = Date.UTC(9999, 11, 31);
 const TASK_QUERY = `SELECT task_name, arguments, ${TASK_COLUMNS}\nFROM tasks WHERE namespace = ? AND id = ?`;
-// The changes that can affect a task but are not among its events. An outage belongs to no namespace.
+// The changes that can affect a task but that its events omit, such as a former due time. An outage has no namespace.
 // With separate conditions, the server reads only these kinds, and no other namespace.
 const OTHER_CHANGES = [
-  "namespace = ? AND kind IN ('skipped', 'replaced') AND task_id = ?",
+  "namespace = ? AND kind IN ('skipped', 'replaced', 'rescheduled') AND task_id = ?",
   "namespace = ? AND kind IN ('paused', 'resumed', 'limit_changed', 'settings_changed', 'overdue', 'caught_up') AND at BETWEEN ? AND ?",
   "kind = 'outage' AND at BETWEEN ? AND ?",
 ];
@@ -87,7 +87,7 @@ const EVENTS = {
   dead: ["dead", () => "Marked dead: no more retries"],
   canceled: ["canceled", () => "Canceled"],
   expired: ["expired", () => "Expired"],
-  rescheduled: ["scheduled", () => "Rescheduled"],
+  rescheduled: ["scheduled", (e) => `Rescheduled to ${formatTime(parseTimestamp(e.detail))}`],
   run_now: ["scheduled", () => "Set to run immediately"],
   updated: ["created", () => "Edited"],
   redriven: ["failing", () => "Redriven: scheduled again, attempt count reset"],
@@ -520,7 +520,7 @@ function createActions(namespace, id, task, due, now, runAction) {
   const redrive = () =>
     confirmAndApply(
       "Redrive this task?",
-      `The task ${task.state === "dead" ? "becomes due immediately" : "is delivered when it is due"}, and its attempt count is reset.`,
+      `The task ${task.state === "dead" ? "becomes due immediately" : "is delivered when it is due"}, and its attempt count is reset.${parseTimestamp(task.expireAt) < now ? " Its deadline has passed, and is removed." : ""}`,
       "Redrive the task",
       { redrive: {} },
       "Scheduled again, attempt count reset",

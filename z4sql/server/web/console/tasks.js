@@ -122,7 +122,7 @@ async function fetchList(selection, cursor, { force, viewState }) {
 }
 
 // Render a task table with checkboxes and the bulk action bar. `picks` outlives refreshes. It has the checked `tasks`
-// by ID, or if it `isAll`, the unchecked ones.
+// by ID, or if it `isAll`, the unchecked ones. `elsewhere` has the IDs of those that were picked on another page.
 function selectableTaskTable(selection, results, total, picks, runAction) {
   const node = h("div", { class: "selectable-tasks" });
   const listedIds = new Set(results.map(({ id }) => id));
@@ -144,7 +144,9 @@ function selectableTaskTable(selection, results, total, picks, runAction) {
     const picked = [...picks.tasks.values()];
     const isChecked = ({ id }) => isAll !== picks.tasks.has(id);
     // A task that the user has clicked stays in the table even if it no longer belongs there.
-    const unlisted = picked.filter(({ id }) => !listedIds.has(id));
+    const absent = picked.filter(({ id }) => !listedIds.has(id));
+    const elsewhere = absent.filter(({ id }) => picks.elsewhere.has(id));
+    const unlisted = absent.filter(({ id }) => !picks.elsewhere.has(id));
     const rows = [...results, ...unlisted.map((task) => ({ ...task, isUnlisted: true }))];
     if (!rows.length) return false;
 
@@ -159,6 +161,7 @@ function selectableTaskTable(selection, results, total, picks, runAction) {
       "div",
       { class: "bulk-actions" },
       h("b", {}, isAll ? `All ${matching} selected${exceptions}` : `${picked.length} selected`),
+      elsewhere.length > 0 && h("span", {}, `${elsewhere.length} on other pages`),
       unlisted.length > 0 && h("span", {}, `${unlisted.length} no longer in this list`),
       actionButtons,
       button("Clear", () => pick([]), "quiet"),
@@ -169,7 +172,7 @@ function selectableTaskTable(selection, results, total, picks, runAction) {
     const checkbox = (label, checked, onchange) =>
       h("input", { type: "checkbox", "aria-label": label, checked, onchange });
     const pageCheckbox = checkbox("Select this page", rows.every(isChecked), ({ target }) =>
-      pick(target.checked ? rows : []),
+      pick([...(isAll ? [] : elsewhere), ...(target.checked ? rows : [])]),
     );
     const toggle = (task) => (picks.tasks.has(task.id) ? picked.filter(({ id }) => id !== task.id) : [...picked, task]);
     const taskCheckbox = (task) => checkbox(`Select ${task.id}`, isChecked(task), () => pick(toggle(task), isAll));
@@ -286,15 +289,19 @@ async function exportTasks(selection) {
 }
 
 // Describe the displayed page, which is not empty, and link to the other pages.
-function pager(selection, { rows, skipsFuture }, cursor) {
+function pager(selection, { rows, skipsFuture }, cursor, total) {
   const results = rows.slice(0, PAGE_SIZE);
   const range = formatTimeRange(parseTimestamp(results[0].deliver_at), parseTimestamp(results.at(-1).deliver_at));
   const pageLink = (text, before) => link(text, toTasks({ ...selection.params, before }), "button");
 
+  let count = plural(results.length, "task");
+  if (total > results.length) count = `${results.length} of ${plural(total, "task")}`;
+  else if (skipsFuture) count += " that are due, and more later";
+
   return h(
     "div",
     { class: "pager" },
-    `${plural(results.length, "task")}, ${range}`,
+    `${count}, ${range}`,
     h("span", { class: "grow" }),
     skipsFuture && pageLink("Later tasks", LATEST_CURSOR),
     cursor && pageLink("First page"),
@@ -331,6 +338,17 @@ async function explainEmptyList(selection) {
   return emptyState("No matching tasks", selection.words, typed && ` ${SEARCH_RULE}`, links);
 }
 
+// The picks of the list that was displayed last, with its address and its page.
+let lastPicks = { href: "", cursor: null, tasks: new Map(), isAll: false, elsewhere: new Set() };
+
+// Return the picks for a new view. They continue those of another page of the same list.
+function startPicks({ href }, cursor) {
+  const isNextPage = lastPicks.href === href && lastPicks.cursor !== cursor;
+  const { tasks, isAll } = isNextPage ? lastPicks : { tasks: new Map(), isAll: false };
+  lastPicks = { href, cursor, tasks, isAll, elsewhere: new Set(tasks.keys()) };
+  return lastPicks;
+}
+
 export async function taskListView({ query }, context) {
   const { hasRole, runAction, reload, viewState } = context;
   const selection = TaskSelection.fromQuery(query);
@@ -343,7 +361,7 @@ export async function taskListView({ query }, context) {
   const [list, counts] = await Promise.all([listing, countTasks(selection, viewState)]);
   const results = list.rows.slice(0, PAGE_SIZE);
 
-  viewState.picks ??= { tasks: new Map(), isAll: false };
+  viewState.picks ??= startPicks(selection, cursor);
   const tasks = hasRole("operate")
     ? selectableTaskTable(selection, results, counts?.total, viewState.picks, runAction)
     : results.length > 0 && taskTable(results);
@@ -369,7 +387,7 @@ export async function taskListView({ query }, context) {
         list.newCount > 0 &&
           h("div", { class: "new-rows" }, button(`${formatCount(list.newCount)} new`, reload, "quiet")),
         tasks,
-        results.length ? pager(selection, list, cursor) : await explainEmptyList(selection),
+        results.length ? pager(selection, list, cursor, counts?.total) : await explainEmptyList(selection),
       ),
       similarSearchNotes(selection, !results.length),
       isMissingId && missingTaskPanel(terms[0], selection.namespaces),

@@ -102,11 +102,28 @@ export function formatExactDuration(ms) {
   return parts.join(" ");
 }
 
-// Format a rate in the shortest period in which it is a whole number, as in "100 per minute".
+const DURATION_PART = /(\d+(?:\.\d+)?)\s*(ms|min|[smhd])\s*/gy;
+
+// Parse a duration such as "7d" or the output of `formatExactDuration`. Return null unless each number has a unit.
+export function parseDuration(text) {
+  const parts = [...text.matchAll(DURATION_PART)];
+  if (!parts.length || parts.map(([part]) => part).join("") !== text) return text === "0" ? 0 : null;
+
+  const unit_ms = { ...UNIT_MS, ms: 1, min: MINUTE_MS };
+  return Math.round(parts.reduce((sum, [, count, unit]) => sum + Number(count) * unit_ms[unit], 0));
+}
+
+// Format a rate as "100 per minute" or "100 per 7 minutes", to match `format_rate` in times.py.
 export function formatRate(perSecond) {
-  for (const [unit, unit_s] of Object.entries({ second: 1, minute: 60, hour: 3600, day: 86_400, week: 604_800 })) {
-    const count = Math.round(perSecond * unit_s);
-    if (count / unit_s === perSecond) return `${count} per ${unit}`;
+  for (let periods = 1; periods <= 100; periods += 1) {
+    for (const [unit, unit_s] of Object.entries({ second: 1, minute: 60, hour: 3600, day: 86_400 })) {
+      const exact = perSecond * unit_s * periods;
+      const count = Math.round(exact);
+      if (Math.abs(exact - count) > 1e-9 * exact) continue;
+
+      const period = periods === 1 ? unit : `${periods} ${unit}s`;
+      return `${count} per ${period === "7 days" ? "week" : period}`;
+    }
   }
   return `${perSecond} per second`;
 }

@@ -19,6 +19,7 @@ from celery import VERSION, Celery, Task, group, shared_task
 from celery.backends.cache import CacheBackend
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.result import AsyncResult
+from celery.signals import before_task_publish
 from celery.worker.control import inspect_command
 from celery.worker.request import Request
 from kombu import Exchange, Queue
@@ -172,6 +173,27 @@ def block(path: str) -> None:
 
 @shared_task(name="block_late", acks_late=True)
 def block_late(path: str) -> None:
+    block(path)
+
+
+@before_task_publish.connect
+def block_at_gate(headers: dict[str, Any], **_: Any) -> None:
+    """Block before a message is sent if its header ``gate`` has a path."""
+    if "gate" in headers:
+        block(headers["gate"])
+
+
+@shared_task(name="send_batch", bind=True)
+def send_batch(self: Any, path: str) -> str:
+    with self.app.producer_or_acquire() as producer, producer.batch():
+        sent = echo.apply_async((1,), producer=producer)
+        block(path)
+    return sent.id
+
+
+@shared_task(name="retry_and_block", bind=True)
+def retry_and_block(self: Any, path: str) -> None:
+    self.retry(countdown=3600, throw=False)
     block(path)
 
 

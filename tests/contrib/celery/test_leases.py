@@ -9,6 +9,7 @@ from uuid import uuid4
 import pytest
 
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
+from z4sql.client.errors import Unavailable
 from z4sql.contrib.celery import leases
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.proto import z4_pb2 as pb
@@ -98,3 +99,47 @@ def test_starts_with_early_acks_stop_lingering_at_the_limit(cluster, monkeypatch
         assert confirmed.wait(HANG_TIMEOUT_S)
         assert held.unrecorded_count == 0
         assert [task.progress for task in client.list(namespace, linearizable=True)] == [CELERY_STARTED] * 2
+
+
+def start_task(client, peer, held):
+    """Create a task, and return its lease after reporting its start."""
+    namespace = uuid4().hex
+    client.create(namespace)
+    request = pb.LeaseRequest(namespaces=[namespace], wait_ms=1_000)
+    (delivery,) = wait_for(lambda: peer.call(Rpc.LEASE, request, pb.LeaseResponse).deliveries)
+    lease = held.hold(delivery, time.monotonic())
+    held.start(lease)
+    return lease
+
+
+def test_running_task_has_lost_its_lease_once_an_extension_is_rejected(cluster) -> None:
+    with (
+        closing(Cluster(f"z4://{cluster.address}")) as peer,
+        closing(leases.Leases(peer, UNREACHED_TIMEOUT_S)) as held,
+    ):
+        held.extension_interval_s = 0.05
+        lease = start_task(cluster.client, peer, held)
+        assert not lease.is_lost
+
+        nack = pb.Nack(lease_token=lease.token)
+        peer.call(Rpc.SETTLE, pb.SettleRequest(namespaces=[lease.namespace], nacks=[nack]), pb.SettleResponse)
+        wait_for(lambda: lease.is_lost, "the rejection")
+
+
+def test_close_delivers_an_outcome_after_an_outage(cluster, monkeypatch) -> None:
+    monkeypatch.setattr(leases, "RETRY_DELAY_S", 0.01)
+    errors, call = [Unavailable("no leader")] * 3, Cluster.call
+
+    def fail_until_closed(*arguments):
+        if held._is_closed and not errors:
+            return call(*arguments)
+        raise errors.pop() if held._is_closed else errors[0]
+
+    with closing(Cluster(f"z4://{cluster.address}")) as peer:
+        held = leases.Leases(peer, UNREACHED_TIMEOUT_S)
+        lease = start_task(cluster.client, peer, held)
+        monkeypatch.setattr(Cluster, "call", fail_until_closed)
+        held.settle(pb.Ack(lease_token=lease.token))
+        held.close()
+
+    assert cluster.client.get(lease.namespace, lease.task_id, linearizable=True).state == "done"

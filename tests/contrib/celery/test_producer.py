@@ -93,8 +93,9 @@ def test_failover_urls_are_peers_of_one_cluster(shop: Shop) -> None:
     assert len(list(shop.client.list(shop.namespace))) == 1
 
 
+@pytest.mark.parametrize("is_callback", [False, True])
 def test_task_is_created_once_when_celery_repeats_a_publication(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, is_callback: bool
 ) -> None:
     errors, call = [OutcomeUnknown("the response was lost")], Cluster.send
 
@@ -106,7 +107,8 @@ def test_task_is_created_once_when_celery_repeats_a_publication(
 
     with monkeypatch.context() as patch:
         patch.setattr(Cluster, "send", lose_first_response)
-        result = add.delay(1, 2)
+        # Celery repeats a callback itself, and leaves any other message to kombu.
+        result = shop.app.amqp._retry_publish(add.delay, 1, 2) if is_callback else add.delay(1, 2)
     assert not errors
     assert len(shop.find_tasks(result)) == 1
 

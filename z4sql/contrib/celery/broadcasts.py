@@ -17,7 +17,7 @@ from z4sql.contrib.celery import envelopes
 from z4sql.contrib.celery.cluster import TRANSIENT_ERRORS, Cluster, new_request_id
 from z4sql.contrib.celery.envelopes import Envelope
 from z4sql.contrib.celery.inbox import Inbox
-from z4sql.contrib.celery.leases import RETRY_DELAY_S
+from z4sql.contrib.celery.outages import RETRY_DELAY_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 

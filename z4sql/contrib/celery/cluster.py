@@ -4,6 +4,7 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, ClassVar, Final
 from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
 
@@ -23,6 +24,7 @@ from z4sql.client.errors import (
     Z4Error,
     error_from_status,
 )
+from z4sql.contrib.celery import outages
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -141,9 +143,16 @@ class Cluster:
     ) -> R:
         """Call `rpc` and return its response. Retry across leader changes for up to `timeout_s` seconds.
 
+        A task and the main loop of a worker wait for as long as it takes. See `outages`.
+
         Raises:
             QuotaExceeded: A quota is exhausted, or the key-value store has no space.
         """
+        return outages.repeat_in_outage(partial(self._call_once, rpc, request, response, timeout_s))
+
+    def _call_once[R: Message](
+        self, rpc: Rpc, request: Message | bytes, response: type[R], timeout_s: float
+    ) -> R:
         outage_until_s = self._outage_until_s.get(self._endpoint, 0)
         is_outage = time.monotonic() < outage_until_s and not self._is_patient()
         if is_outage:
@@ -186,17 +195,25 @@ class Cluster:
 
         This uses the CreateTasks RPC. CreateTask costs more because its response contains the whole task.
         """
-        request = pb.CreateTasksRequest(request_id=request_id, tasks=[task])
-        (result,) = self.call(Rpc.CREATE_TASKS, request, pb.CreateTasksResponse).results
-        if result.status:
-            raise error_from_status(result.status, result.message, result.reason, result.field)
+        # The task's own result can also report an outage.
+        outages.repeat_in_outage(partial(self._create_in_one_request, [task], request_id))
+
+    def _create_in_one_request(self, tasks: Sequence[pb.CreateTaskRequest], request_id: str) -> None:
+        request = pb.CreateTasksRequest(request_id=request_id, tasks=tasks)
+        for result in self.call(Rpc.CREATE_TASKS, request, pb.CreateTasksResponse).results:
+            if result.status:
+                raise error_from_status(result.status, result.message, result.reason, result.field)
 
     def create_tasks(self, tasks: Sequence[pb.CreateTaskRequest]) -> None:
-        """Create tasks as `Client.create_many` does, which waits longer for a leader that is only slow.
+        """Create tasks that fit into one request. Like `Client.create_many`, wait longer for a slow leader.
 
         Raises:
             Z4Error: The error of the first task that was not confirmed. The other tasks may exist.
         """
+        if outages.must_wait():
+            self._create_in_one_request(tasks, new_request_id())
+            return
+
         sender = BatchSender(self.connection, self.timeout_s)
         for result in run_blocking(sender.send_all(tasks, nullcontext)):
             if isinstance(result, Z4Error):

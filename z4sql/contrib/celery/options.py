@@ -28,7 +28,7 @@ _REMEDIES: Final = {
     "retry_on_timeout": _TIMEOUT,
     "socket_connect_timeout": _TIMEOUT,
     "socket_timeout": _TIMEOUT,
-    "retry_policy": "Use the parameter timeout of the URL, or result_backend_always_retry, instead.",
+    "retry_policy": _TIMEOUT,
     "visibility_timeout": "Workers extend their leases. lease_seconds sets how soon a lost one is replaced.",
 }
 

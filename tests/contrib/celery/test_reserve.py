@@ -125,6 +125,7 @@ def test_consumer_gets_one_reserved_message_for_each_ack_in_order(shop, clock):
 def test_reserve_is_released_after_half_a_second_without_an_attempt_or_a_token(shop, clock):
     limited = f"{shop.name}.limited"
     shop.client.namespaces.set(limited, rate_limit="1 per day")
+    shop.client.namespaces.set(shop.namespace, max_attempts=1, max_snoozes=0)
 
     with consume(shop, clock) as consumer:
         wait_for_leases(shop, BACKLOG)

@@ -7,6 +7,7 @@ import signal
 import time
 from collections import Counter
 from contextlib import closing, contextmanager, suppress
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
@@ -146,6 +147,22 @@ def test_reserve_is_released_after_half_a_second_without_an_attempt_or_a_token(s
             consumer.received[count].ack()
         assert {message.payload for message in consumer.received} == {*range(BACKLOG), "limited"}
         assert not any(message.delivery_info["redelivered"] for message in consumer.received)
+
+
+@pytest.mark.parametrize("pool", ["eventlet", pytest.param("gevent", marks=pytest.mark.expensive)])
+def test_green_pool_leases_delayed_tasks_only_up_to_its_prefetch_count(shop, tmp_path, pool):
+    path, eta = tmp_path / "records", datetime.now(UTC)
+    for _ in range(BACKLOG):
+        tasks.block.apply_async((str(path),), eta=eta)
+    last = tasks.describe.apply_async(("eta",), eta=eta)
+
+    with run_celery_worker(shop.url, tmp_path / "log", f"--pool={pool}", f"--concurrency={SLOTS}"):
+        wait_for(lambda: len(read_lines(path)) == SLOTS)
+        time.sleep(ADJUSTMENTS_S)
+        assert count_states(shop)["leased"] <= PREFETCH_COUNT + SLOTS
+
+        path.with_name("continue").touch()
+        assert last.get(HANG_TIMEOUT_S) == [eta.isoformat()]
 
 
 def test_no_reserve_is_leased_before_the_cluster_returns_tokens(tmp_path, clock):

@@ -54,8 +54,10 @@ def needs_result(task: pb.Task) -> bool:
 
     # If a retry has replaced the task, that retry gets the result.
     is_retried = kind is ErrorKind.CELERY_RETRIED and _is_canceled_by_worker(task)
-    # z4 itself cancels a task if its worker is lost after it has sent the retry.
-    is_replaced = bool(task.events) and task.events[-1].cause == ReasonKind.REPLACED
+    # z4 itself cancels a task if its worker is lost after it has sent the retry, and an attempt does if its
+    # retry does not fit into the task.
+    causes = (ReasonKind.REPLACED, ReasonKind.CELERY_RETRY)
+    is_replaced = bool(task.events) and task.events[-1].cause in causes
     return not (is_retried or is_replaced)
 
 

@@ -16,6 +16,7 @@ from z4sql.contrib.celery import held_retries
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.message import needs_result
 from z4sql.proto import z4_pb2 as pb
+from z4sql.server.diagnostics.frameworks import is_continued
 
 pytestmark = pytest.mark.system
 
@@ -145,8 +146,11 @@ def test_only_the_retry_survives_if_a_quota_rejects_its_payload(shop, tmp_path) 
     wait_for(lambda: expire_timers(shop.client, shop.name) == 0 and not list_held(shop), "the retry")
     shop.wait_for_states(result, "canceled", "done")
     assert result.get(HANG_TIMEOUT_S)[0] == 1
+
+    canceled_id = shop.find_tasks(result)[0].id
+    assert is_continued(shop.client.get(shop.namespace, canceled_id))
     with closing(Cluster(shop.url)) as broker:
-        assert not needs_result(broker.get_task(shop.namespace, shop.find_tasks(result)[0].id))
+        assert not needs_result(broker.get_task(shop.namespace, canceled_id))
     assert not errors.exists()
 
 

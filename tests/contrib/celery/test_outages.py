@@ -132,6 +132,7 @@ def test_outcomes_that_celery_reads_after_its_cancellation_decide(shop, tmp_path
         worker.send_signal(signal.SIGCONT)
         worker.wait(HANG_TIMEOUT_S)
 
+    assert "Signal handler" not in log.read_text()
     for result in (early, late):
         shop.wait_for_states(result, "done")
     assert shop.wait_for_states(failed, "dead").last_error == "ConnectionError: the gateway is down"

@@ -165,4 +165,5 @@ def _on_task_failure(sender: Any, einfo: Any, **_: Any) -> None:
 
 
 def _on_task_retry(request: Any, einfo: Any, **_: Any) -> None:
-    setattr(einfo, FAILURE, request.get(FAILURE))
+    if einfo is not None:  # Celery has none for a task that it cancels.
+        setattr(einfo, FAILURE, request.get(FAILURE))

@@ -20,7 +20,7 @@ from grpc import StatusCode
 from raftcore import Host, Index, RaftError, ReadFailed
 from z4sql.server.cluster.peer_state import PeerState
 from z4sql.server.rpc.errors import NO_LEADER, CallError
-from z4sql.server.rpc.forwarding import TIMEOUT_S
+from z4sql.server.rpc.forwarding import TIMEOUT_S, limit_wait_s
 from z4sql.server.rpc.methods import CallHeaders, require_open
 from z4sql.times import format_duration
 
@@ -30,8 +30,6 @@ _PROBES_PER_MAX_LAG: Final = 10
 _RETRY_INTERVAL_S: Final = 0.1
 """The interval of the probes while the replica is not recent or a query waits for one, in seconds."""
 _MAX_PENDING_PROBES: Final = 256
-_RESPONSE_MARGIN_S: Final = 0.8
-"""How long before its deadline a read stops waiting, in seconds, so that its client can try another peer."""
 
 
 class Recency:
@@ -108,7 +106,7 @@ class Recency:
         left_s = context.time_remaining()
         if left_s is None:
             left_s = TIMEOUT_S
-        wait_s = max(left_s - _RESPONSE_MARGIN_S, left_s / 2)
+        wait_s = limit_wait_s(left_s)
 
         self._start_probe()
         with suppress(TimeoutError):

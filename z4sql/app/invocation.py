@@ -116,22 +116,33 @@ class Invoker:
             Snooze: The payload or a step of `task` cannot be decrypted.
         """
         try:
-            payload, selected = self._unseal(task)
-
-            # During a deploy, the producer or an earlier attempt may encrypt more than this code does.
-            has_encrypted_step = task.steps and any(is_encrypted(step.value.encode()) for step in task.steps)
-            if self.encrypted or selected or has_encrypted_step:
-                from z4sql.client.workers.attempts import get_state, running_attempt
-
-                attempt = running_attempt.get()
-                if attempt is not None:
-                    attempt.conceal_failures()
-
-                cipher = TaskCipher(self._keyring, task)  # This authenticates the stored steps.
-                if attempt is not None:
-                    get_state(attempt).step_cipher = cipher
+            return self._authenticate(task)
         except Exception as error:
             raise _postpone(task, error) from error
+
+    def find_problem(self, task: Task) -> str:
+        """Return the reason for which a worker would postpone `task`, or an empty string if it would not."""
+        try:
+            self.serializer.decode_arguments(*self._authenticate(task))
+        except Exception as error:
+            return _describe(error)
+        return ""
+
+    def _authenticate(self, task: Task) -> tuple[bytes, Collection[str]]:
+        payload, selected = self._unseal(task)
+
+        # During a deploy, the producer or an earlier attempt may encrypt more than this code does.
+        has_encrypted_step = task.steps and any(is_encrypted(step.value.encode()) for step in task.steps)
+        if self.encrypted or selected or has_encrypted_step:
+            from z4sql.client.workers.attempts import get_state, running_attempt
+
+            attempt = running_attempt.get()
+            if attempt is not None:
+                attempt.conceal_failures()
+
+            cipher = TaskCipher(self._keyring, task)  # This authenticates the stored steps.
+            if attempt is not None:
+                get_state(attempt).step_cipher = cipher
         return payload, selected
 
     def _unseal(self, task: Task) -> tuple[bytes, Collection[str]]:
@@ -149,5 +160,9 @@ class Invoker:
 def _postpone(task: Task, error: Exception) -> Snooze:
     from z4sql.client.workers.deploys import postpone_incompatible
 
-    cause = error if isinstance(error, TypeError | ValueError) else repr(error)
-    return postpone_incompatible(task, cause)
+    return postpone_incompatible(task, _describe(error))
+
+
+def _describe(error: Exception) -> str:
+    message = str(error) if isinstance(error, TypeError | ValueError) else ""
+    return message or repr(error)

@@ -10,9 +10,11 @@ from tests.cli.runner import run_cli
 from tests.server.web.http_requests import send_http
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import new_token, token_hash
+from z4sql.app import App
+from z4sql.app.check import check_app
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.cli.tasks import condition_changes, conditions
-from z4sql.client import Client, NewTask, bulk_changes
+from z4sql.client import AccessDenied, Client, NewTask, bulk_changes
 
 pytestmark = pytest.mark.system
 
@@ -141,6 +143,12 @@ def test_grants_and_roles_apply(client, monkeypatch):
     assert run("task cancel", "grants.*", "TRUE", "--yes").stdout == "1 task was canceled\n"
     assert run("task cancel", "grants.other", "TRUE", "--yes").returncode == 6
     assert list_states(client, "grants.other") == ["scheduled"]
+
+    # A check must not pass because it cannot see a part of the application.
+    app = App("grants")
+    app.task(name="own")(lambda: None)
+    with app.client, pytest.raises(AccessDenied):
+        check_app(app)
 
 
 def test_error_names_disabled_sql(cluster):

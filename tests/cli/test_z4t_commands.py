@@ -324,7 +324,7 @@ def test_namespaces_are_configured_by_pattern_and_deleted_permanently(run: Run, 
     assert (code, out) == (0, "deleted namespace 'shop.eu' and 1 task\n")
     assert run("namespace", "get", "shop.eu")[0] == run("namespace", "delete", "shop.eu", "--yes")[0] == 3
     assert list(client.schedules.list("shop.eu")) == []
-    for command in ("namespace purge", "export", "task create", "limit list"):
+    for command in ("namespace purge", "task create", "limit list"):
         code, _, err = run(*command.split(), "shop.*")
         assert code == 2 and "'shop.*' is a pattern" in err, command
     code, out, _ = run("namespace", "delete", "shop.*", "--yes")

@@ -105,7 +105,7 @@ def _read_pattern(options: argparse.Namespace) -> str:
     return read_namespace(options, options.name)
 
 
-def _read_tasks(
+def read_selected_tasks(
     options: argparse.Namespace, pattern: str, *, with_payload: bool, page_size: int = _MAX_PAGE_SIZE
 ) -> Iterator[Task]:
     """Yield the tasks that the flags select, one namespace after another."""
@@ -167,7 +167,7 @@ def _list(
     # One task beyond the limit is read to find out whether the list is truncated.
     page_size = min(_MAX_PAGE_SIZE, limit + 1) if limit else _MAX_PAGE_SIZE
 
-    tasks = _read_tasks(options, pattern, with_payload=with_payload, page_size=page_size)
+    tasks = read_selected_tasks(options, pattern, with_payload=with_payload, page_size=page_size)
     selected = islice(tasks, limit)
     if options.output == "json":
         count = 0
@@ -226,7 +226,7 @@ def _count_dead_tasks(options: argparse.Namespace) -> None:
     # A group belongs to one namespace, as a redrive does. The error of its first task serves as its example.
     counts: Counter[tuple[str, str]] = Counter()
     examples: dict[tuple[str, str], str] = {}
-    for task in _read_tasks(options, pattern, with_payload=False):
+    for task in read_selected_tasks(options, pattern, with_payload=False):
         group = (task.namespace, task.error_fingerprint)
         counts[group] += 1
         examples.setdefault(group, task.last_error)

@@ -71,30 +71,37 @@ def read_line(
     Raises:
         ValueError: A field is invalid, or a new task would not behave like the exported one.
     """
+    fields = parse_fields(text)
+    with rejected.track(fields) if rejected else nullcontext():
+        check_field_names(fields)
+        _check_history(fields, allow_finished=allow_finished, discard_steps=discard_steps)
+        return _build_task(fields, namespace, now)
+
+
+def parse_fields(text: bytes) -> dict[str, Any]:
+    """Return the fields of a line, or raise `ValueError` if it is not a JSON object."""
     try:
         fields = json.loads(text.decode("utf-8-sig"), parse_float=_parse_float)
     except UnicodeDecodeError:
         raise ValueError(NOT_UTF_8) from None
+    except RecursionError:
+        raise ValueError("invalid JSON: nested too deeply") from None
     except ValueError as problem:
         raise ValueError(f"invalid JSON: {problem}; expected one UTF-8 object per line") from None
     if not isinstance(fields, dict):
         raise ValueError("expected a JSON object on each line")
-
-    with rejected.track(fields) if rejected else nullcontext():
-        _check_field_names(fields)
-        _check_history(fields, allow_finished=allow_finished, discard_steps=discard_steps)
-        return _build_task(fields, namespace, now)
+    return fields
 
 
 def _build_task(fields: dict[str, object], namespace: str | None, now: datetime) -> NewTask:
     from z4sql.cli.tasks.copies import Callback
     from z4sql.client import NewTask
 
-    payload = _parse_payload(fields)
+    payload = parse_payload(fields)
     original_namespace = _read(fields, "namespace", str)
     target_namespace = _choose_namespace(original_namespace, namespace, payload)
     deliver_at, delay = _read_due_time(fields, now)
-    metadata = _parse_metadata(fields.get("metadata"))
+    metadata = parse_metadata(fields.get("metadata"))
 
     # The request ID of an exported task would make this call a retry, which creates nothing.
     is_exported = "id" in fields and "etag" in fields
@@ -103,6 +110,12 @@ def _build_task(fields: dict[str, object], namespace: str | None, now: datetime)
     expire_at = _read_timestamp(fields, "expire_at", now)
     unique_for = _read(fields, "unique_for", parse_duration)
     on_existing = _read(fields, "on_existing", str) or "skip"
+    if is_exported and on_existing == "replace" and target_namespace == original_namespace:
+        raise ValueError(
+            "on_existing: replacing an exported task would revive it if it has since been canceled, deleted "
+            "or run. To edit waiting tasks, remove the field and use z4t task update."
+        )
+
     task_options = {
         row.attribute: _read_option(fields, row) for row in TASK_OPTIONS if fields.get(row.name) is not None
     }
@@ -126,7 +139,7 @@ def _build_task(fields: dict[str, object], namespace: str | None, now: datetime)
     )
 
 
-def _check_field_names(fields: dict[str, object]) -> None:
+def check_field_names(fields: dict[str, object]) -> None:
     """Raise `ValueError` for the first unknown field, and suggest a correction."""
     for name in fields:
         if name not in FIELDS and name not in _OUTPUT_ONLY_FIELDS:
@@ -270,7 +283,8 @@ def _read[T](fields: dict[str, object], name: str, reader: Callable[[str], T]) -
         raise ValueError(f"{name}: {problem}") from None
 
 
-def _parse_metadata(metadata: object) -> dict[str, str]:
+def parse_metadata(metadata: object) -> dict[str, str]:
+    """Return the metadata of a parsed line, or raise `ValueError` if it is not an object of strings."""
     if metadata is None:
         return {}
     if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
@@ -278,7 +292,7 @@ def _parse_metadata(metadata: object) -> dict[str, str]:
     return metadata
 
 
-def _parse_payload(fields: dict[str, object]) -> bytes:
+def parse_payload(fields: dict[str, object]) -> bytes:
     """Return a parsed line's payload as bytes.
 
     ``payload_base64`` is decoded, a string is encoded as UTF-8, and any other value becomes compact JSON.

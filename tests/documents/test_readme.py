@@ -37,6 +37,7 @@ FIND = README.find_block("JSON_EXTRACT")
 MODULE = README.find_block("@app.task").code
 FAIL = README.find_block("z4-worker").code
 EXPLAIN = README.find_block("FROM search")
+REDRIVE = README.find_block("--where").code
 ALERTS = README.find_block("FROM alerts")
 # The page on the demo shows a query that is rejected.
 DEMO_PAGE = Page(DOCS / "install.md")
@@ -142,6 +143,10 @@ def test_statement_has_the_documented_output(
     else:
         pytest.skip("mysql is not installed, or Z4_MYSQL_CLIENTS is not set")
     assert match_output(page.find_output(block), output) is not None, output
+
+
+def test_condition_selects_the_failed_task(terminal: Terminal) -> None:
+    assert "1 task would be redriven" in terminal.run(REDRIVE)
 
 
 def test_rejected_create_has_the_documented_alert(terminal: Terminal) -> None:

@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from benchmarks.features import section
-from benchmarks.features.table import ROWS, SECTIONS, SQL_SECTION, Row
+from benchmarks.features.table import CONDITION_SECTION, ROWS, SECTIONS, SQL_SECTION, Row
 from benchmarks.features.trial import Peer, Sample
 from benchmarks.support.releases import CURRENT, Release, add_release_argument
 from benchmarks.support.report import Report, format_range, print_environment
@@ -182,7 +182,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for title, members in SECTIONS.items():
         if selected := [row for row in members if row in rows]:
             started_s = time.monotonic()
-            _run_section(selected, results, options, sql=title == SQL_SECTION)
+            _run_section(selected, results, options, sql=title in (SQL_SECTION, CONDITION_SECTION))
             print(f"{title}: {time.monotonic() - started_s:.0f} s", flush=True)
 
     results.print_gaps(rows)

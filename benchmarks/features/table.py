@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 from uuid import UUID
 
-from benchmarks.features import calls, commands, django_tasks, inputs, json_api, queries, shop
+from benchmarks.features import calls, commands, django_tasks, inputs, json_api, queries, repairs, shop
 from benchmarks.features.commands import run_python
 from benchmarks.features.queries import aggregate, aggregate_again, select, select_again, select_where
 from benchmarks.features.typed_tasks import (
@@ -57,8 +57,12 @@ EXPORT = "z4t export, JSON Lines"
 CELERY = "import Celery"
 FIXTURE = "start TestCluster"
 SCAN = "SQL sum of payload lengths"
+UPDATE = "list, then concurrent updates"
+DECODE = "z4t export, then decode"
 
 SQL_SECTION = "SQL"
+CONDITION_SECTION = "Conditions"
+_WHERE_COMMANDS = ("cancel", "delete", "run-now", "redrive")
 _TASKS = 5_000
 _CONDITIONS = {
     # The search index has the answer.
@@ -162,6 +166,21 @@ SECTIONS = {
         Row("z4t dead redrive --all", 500, CHANGE, commands.redrive_all),
         Row("z4t namespace purge", 500, CHANGE, commands.purge),
         Row("z4 archive", 500, EXPORT, commands.archive),
+    ],
+    CONDITION_SECTION: [
+        *(Row(f"query, then {name}", 500, "", repairs.query_and_change, name) for name in _WHERE_COMMANDS),
+        *(
+            Row(f"z4t task {name} --where", 500, f"query, then {name}", repairs.change_where, name)
+            for name in _WHERE_COMMANDS
+        ),
+        Row("z4t task list --where", 1_000, LIST, repairs.read_where, "task", "list", "--all"),
+        Row("z4t export --where", 1_000, EXPORT, repairs.read_where, "export"),
+    ],
+    "Repairs": [
+        Row(UPDATE, 500, "", repairs.update, True),
+        Row("z4t task update", 500, UPDATE, repairs.update, False),
+        Row(DECODE, 1_000, "", repairs.check, True),
+        Row("z4-worker --check", 1_000, DECODE, repairs.check, False),
     ],
     "Backup": [Row("z4t backup", 5_000, BULK, commands.back_up)],
     "Restore": [Row("z4 restore", 5_000, "z4t backup", commands.restore)],

@@ -9,7 +9,8 @@ from raftcore import Store
 from tests.sql.scan.search_world import FIRST_US, SearchWorld
 from tests.sql.service import run_query
 from tests.tasks.search_index import catch_up
-from z4sql.mysql.errors import ReplicaUnavailable
+from z4sql.access.users import Grant
+from z4sql.mysql.context import StatementContext
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.executor.query_run import QueryRun
 from z4sql.sql.scan.sources import ranges
@@ -66,24 +67,32 @@ async def test_query_misses_all_writes_after_its_start(world, monkeypatch, sql):
             assert sorted(await run_query(world.service, sql)) == expected
 
 
-@pytest.mark.parametrize("condition", ["namespace LIKE 'shop.%'", "namespace REGEXP '^shop'"])
-async def test_query_includes_a_namespace_that_is_created_while_it_waits(world, monkeypatch, condition):
-    sql = f"SELECT namespace FROM all_tasks WHERE {condition}"
-    world.create(NewTask("shop.old"))
-    new_names = ["shop.new"]
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT namespace FROM all_tasks WHERE namespace LIKE 'shop.%' ORDER BY deliver_at",
+        "SELECT namespace FROM all_tasks WHERE namespace REGEXP '^shop'",
+        f"SELECT name FROM tasks JOIN namespaces ON name = namespace {WHERE}",
+        f"SELECT namespace FROM search WHERE value = 'ada' AND namespace LIKE 'shop%' /* {'long ' * 500} */",
+    ],
+    ids=["ordered", "engine", "join", "long"],
+)
+async def test_query_includes_the_readable_namespaces_that_are_created_while_it_waits(
+    world, monkeypatch, sql
+):
+    world.create(NewTask("shop.a0", {"user": "ada"}))
+    numbers = count(1)
     admit = QueryService._admit
 
-    async def create_and_admit(service, request):
-        if new_names:
-            world.create(NewTask(new_names.pop()))
-        return await admit(service, request)
+    async def create_and_admit(service, *arguments, **options):
+        number = next(numbers)
+        for prefix in ("shop.a", "shop.secret", "other"):
+            world.create(NewTask(f"{prefix}{number}", {"user": "ada"}))
+        return await admit(service, *arguments, **options)
 
     monkeypatch.setattr(QueryService, "_admit", create_and_admit)
-    assert sorted(await run_query(world.service, sql)) == [("shop.new",), ("shop.old",)]
-
-    new_names += [f"shop.{number}" for number in range(100)]
-    with pytest.raises(ReplicaUnavailable):
-        await run_query(world.service, sql)
+    context = StatementContext(world.log.wall_us, grant=Grant(("shop.a*", "other*")))
+    assert sorted(await run_query(world.service, sql, context)) == [("shop.a0",), ("shop.a1",)]
 
 
 @pytest.mark.parametrize("task_count", [1, 600], ids=["tiny ranges", "common value"])
@@ -103,20 +112,6 @@ async def test_search_that_scans_misses_the_writes_after_a_new_namespace(world, 
     monkeypatch.setattr(QueryRun, "start", write_and_start)
     sql = f"SELECT namespace, COUNT(*) FROM tasks {WHERE} AND metadata->>'$.plan' = 'free' GROUP BY 1"
     assert await run_query(world.service, sql) == [("shop.old", task_count)]
-
-
-async def test_query_ignores_new_namespaces_outside_its_pattern(world, monkeypatch):
-    world.create(NewTask("shop.old"))
-    numbers = count()
-    admit = QueryService._admit
-
-    async def create_and_admit(service, request):
-        world.create(NewTask(f"other.{next(numbers)}"))
-        return await admit(service, request)
-
-    monkeypatch.setattr(QueryService, "_admit", create_and_admit)
-    sql = "SELECT namespace FROM all_tasks WHERE namespace LIKE 'shop.%'"
-    assert await run_query(world.service, sql) == [("shop.old",)]
 
 
 def test_number_of_open_iterators_does_not_grow_with_the_ranges(world):

@@ -17,12 +17,12 @@ class ListedNamespaces:
     """The namespaces that existed when the planner selected some of them by a condition."""
 
     def __init__(self) -> None:
-        self._names: set[str] = set()
+        self.names: set[str] = set()
         self._patterns: list[LikePattern | None] = []
 
     def record(self, names: Iterable[str], pattern: LikePattern | None) -> None:
         """Record that the planner has selected from ``names``. ``pattern`` is None for other conditions."""
-        self._names.update(names)
+        self.names.update(names)
         self._patterns.append(pattern)
 
     def is_outdated(self, store: Store, grant: Grant) -> bool:
@@ -30,7 +30,7 @@ class ListedNamespaces:
         if not self._patterns:
             return False
 
-        new_names = set(TaskReader(store).namespace_names("", sys.maxsize)) - self._names
+        new_names = set(TaskReader(store).namespace_names("", sys.maxsize)) - self.names
         for name in filter(grant.allows, new_names):
             if any(pattern is None or pattern.matches(name) for pattern in self._patterns):
                 return True

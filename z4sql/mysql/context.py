@@ -40,6 +40,8 @@ class ResourceLimits:
     """Maximum rows returned by a query that has no LIMIT clause. None means no limit, and 0 means no rows."""
     preview_rows: int = 0
     """The largest value of LIMIT plus OFFSET that is allowed in a query that reads a table without bounds."""
+    memory_bytes: int = 512 << 20
+    """The memory that all running queries share. It determines the size of the batches of a scan."""
 
 
 class ReplicaPosition(Protocol):

@@ -8,9 +8,15 @@ import pytest
 
 from tests.sql.scan.search_world import FIRST_US, SECOND_US, SearchWorld
 from tests.sql.service import run_query
+from tests.tasks.search_index import catch_up
+from z4sql.mysql.context import ResourceLimits
+from z4sql.mysql.engine.metadata import MetadataExtractor
 from z4sql.sql.executor.query_run import QueryRun
-from z4sql.sql.planner.requests import AccessPath, ScanRequest, TimeRange
+from z4sql.sql.planner.requests import ANY_TIME, AccessPath, ScanRequest, SearchTerm, TimeRange
+from z4sql.sql.scan.cache.column_cache import ReplicaView
+from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.sources import ranges
+from z4sql.sql.scan.sources.search_scan import SearchSource
 from z4sql.sql.scan.sources.store_scan import TaskSource
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask, id_key
@@ -79,6 +85,31 @@ def test_small_namespaces_share_their_batches(world):
 
     assert [name for batch in batches for name in batch["namespace"].to_pylist()] == NAMES
     assert len(batches) == 3
+
+
+def test_search_results_of_many_namespaces_share_their_batches(world):
+    catch_up(world.machine, world.log)
+    for user in ("ada", "bob"):
+        world.log.create(world.machine, [NewTask(name, {"user": user}, b"", FIRST_US) for name in NAMES])
+    time_ranges = tuple(TimeRange(name, 0, 2 * FIRST_US) for name in NAMES)
+    request = ScanRequest(time_ranges, ("namespace",), search=(frozenset({SearchTerm("ada")}),))
+    view = ReplicaView(world.machine.store, world.cache)
+
+    batches = list(SearchSource(view, QueryLimits(), MetadataExtractor(), None).scan(request))
+
+    assert [name for batch in batches for name in batch["namespace"].to_pylist()] == NAMES
+    assert len(batches) == 3
+
+
+def test_batches_of_long_payloads_shrink_with_the_memory_limit(world):
+    world.log.create(world.machine, [NewTask("big", payload=b"p" * 500_000) for _ in range(12)])
+    request = ScanRequest((TimeRange("big", *ANY_TIME),), ("payload",))
+    limits = QueryLimits(ResourceLimits(memory_bytes=166_000_000))
+
+    sizes = [batch.num_rows for batch in TaskSource(world.machine.store, limits).scan(request)]
+
+    assert sum(sizes) == 12
+    assert max(sizes) <= 2
 
 
 @pytest.mark.parametrize("direction", ["ASC", "DESC"])

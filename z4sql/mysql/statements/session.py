@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, Protocol
 
 from z4sql.mysql.context import EVERYTHING, Consistency, Grant, ResourceLimits, StatementContext
@@ -374,12 +374,9 @@ class Session:
             # The time spent parsing a long statement counts toward its limit.
             time_ms = max(1, time_ms - spent_ms)
 
-        server = self._limits
         select_limit = int(self.variable("sql_select_limit") or 0)
-        return ResourceLimits(
+        return replace(
+            self._limits,
             execution_time_ms=time_ms,
-            max_scanned_rows=server.max_scanned_rows,
-            max_result_bytes=server.max_result_bytes,
             select_limit=None if select_limit == SELECT_LIMIT_NONE else select_limit,
-            preview_rows=server.preview_rows,
         )

@@ -9,9 +9,9 @@ from tests.sql.corpus import Corpus
 pytestmark = pytest.mark.slow
 
 CORPUS = Path(__file__).resolve().parents[1] / "corpus"
-REJECTED = frozenset({"q211"})
+REJECTED = frozenset({"q211", "i109", "i199", "q045", "q047"})
 """Queries that z4 may reject. q211 would read all tasks, because the planner cannot yet prove that no ID
-has its prefix.
+has its prefix. The others compare a JSON value from the metadata with a number.
 """
 
 

@@ -303,18 +303,6 @@ async def test_keyword_finds_arguments_and_metadata_in_any_case_at_any_future_ti
     assert not await server.rows("SELECT id FROM all_tasks WHERE 'ada' MEMBER OF (keywords)")
 
 
-async def test_advice_on_numeric_metadata_gives_the_right_range(server: Server) -> None:
-    add_tasks(server.machine, [NewTask("mail", {"n": n}, deliver_at_us=NOW_US) for n in ("7", "60", "600")])
-    sql = "SELECT metadata->>'$.n' FROM all_tasks WHERE {} ORDER BY 1"
-    for condition, expected in (("BETWEEN 5 AND 100", ["60", "7"]), ("> 50", ["60", "600"])):
-        result = await server.run(sql.format(f"metadata->'$.n' {condition}"))
-        await rows_of(result)
-        (advice,) = (one.message for one in result.warnings.conditions if "Metadata" in one.message)
-        assert "quote" not in advice.lower()
-        value = advice.split()[-1].replace("KEY", "n")
-        assert [n for (n,) in await server.rows(sql.format(f"{value} {condition}"))] == expected
-
-
 async def test_keywords_ignore_accents_only_with_a_collation(server: Server) -> None:
     add_tasks(server.machine, [NewTask("mail", {"user": "José"}, deliver_at_us=NOW_US)])
     sql = "SELECT id FROM all_tasks WHERE "
@@ -339,8 +327,6 @@ async def test_value_that_a_column_cannot_have_gives_a_warning(server: Server) -
             (f"tasks WHERE {bounds} AND {condition}", ["Metadata values are strings"] * is_mistake)
             for condition, is_mistake in (
                 ("JSON_EXTRACT(metadata, '$.n') = '42'", False),
-                ("JSON_EXTRACT(metadata, '$.n') = 42", True),
-                ("-5.5 < (metadata->'$.n')", True),
                 ("metadata->'$.n' IN ('1', 2)", True),
                 ("metadata->'$.n' <> TRUE", True),
                 ("JSON_CONTAINS(metadata, '42', '$.n')", True),

@@ -104,18 +104,28 @@ class ReadOnly(SqlError):
     text = "The MySQL server is running with the --read-only option so it cannot execute this statement"
 
 
-class Unbounded(SqlError):
-    """A query reads a `TableDefinition.bounded` table without restricting its key range.
+class Correctable(SqlError):
+    """z4 rejects a query that MySQL would run, and suggests a correction.
 
     Attributes:
-        corrected: The full statement with the missing conditions added, or None if they could not be added.
+        corrected: The full corrected statement, or None if there is none.
     """
-
-    code = ErrorCode.TOO_BIG_SELECT
 
     def __init__(self, message: str, corrected: str | None = None) -> None:
         super().__init__(message)
         self.corrected = corrected
+
+
+class Unbounded(Correctable):
+    """A query reads a `TableDefinition.bounded` table without restricting its key range."""
+
+    code = ErrorCode.TOO_BIG_SELECT
+
+
+class MistypedComparison(Correctable):
+    """A query compares a JSON value that is always a string with a number."""
+
+    code = ErrorCode.WRONG_ARGUMENTS
 
 
 class LimitExceeded(SqlError):

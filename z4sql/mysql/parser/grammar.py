@@ -1192,6 +1192,7 @@ class MySQL(mysql.MySQL):
                 return self._temporal_literal()
 
             # [[database.]table.]column, or database.function(arguments)
+            start = self._index
             parts = [self._identifier()]
             while self._match(T.DOT):
                 if len(parts) == 3:
@@ -1211,6 +1212,7 @@ class MySQL(mysql.MySQL):
                 return column
             unquotes = self._prev.token_type is T.DARROW
             value = _build_call("JSON_EXTRACT", [column, self._single_string()])
+            value.meta[SOURCE_SPAN] = self._source_span(start)
             return _build_call("JSON_UNQUOTE", [value]) if unquotes else value
 
         def _single_string(self) -> _Node:
@@ -1328,6 +1330,7 @@ class MySQL(mysql.MySQL):
             name = name_token.text.upper()
             signature = SIGNATURES.get(name)
 
+            start = self._index
             self._enter_nesting()
             self._advance(2)
             if rule := self._CALLS.get(name):
@@ -1336,6 +1339,8 @@ class MySQL(mysql.MySQL):
                 call = _build_call(name_token.text, self._arguments(name_token.text, signature))
             self._expect(T.R_PAREN)
             self._depth -= 1
+            if name == "JSON_EXTRACT":
+                call.meta[SOURCE_SPAN] = self._source_span(start)
 
             # OVER is required after a window function, and optional after an aggregate.
             kind = None if signature is None else signature.kind

@@ -13,7 +13,7 @@ SOURCE_SPAN: Final = "place"
 
 The range covers the WHERE condition of a SELECT, the ON condition of a join, or a table with its alias and
 index hints. For a SELECT without WHERE, it is the empty range at which the clause would be inserted. For
-``TABLE name``, it covers both words.
+``TABLE name``, it covers both words. For JSON_EXTRACT and ``->``, it covers the whole expression.
 """
 LITERAL_START: Final = "literal_start"
 """The ``meta`` key for the offset in the statement text of the one token from which a literal was parsed."""

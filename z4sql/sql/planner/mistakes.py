@@ -123,7 +123,7 @@ def _check_json_as_text(node: exp.Expression) -> Iterator[str]:
 
     is_pattern = is_regexp or isinstance(node, exp.Like)
     operands = node.expressions[:2] if is_regexp else list_children(node)
-    for operand in map(_resolve, operands[:2]):
+    for operand in map(resolve_column, operands[:2]):
         found = _find_json(operand, _MAX_WRAPPERS)
         if found is None:
             continue
@@ -131,7 +131,7 @@ def _check_json_as_text(node: exp.Expression) -> Iterator[str]:
 
         texts = []
         for other in operands:
-            if _resolve(other) is not operand:
+            if resolve_column(other) is not operand:
                 texts += _list_strings(other)
 
         if value is operand and not is_pattern:
@@ -192,7 +192,7 @@ def _find_json(node: exp.Expression, max_depth: int) -> tuple[exp.Expression, st
     for operand in map(strip_parentheses, list_children(node)):
         # A search within the columns of derived tables could take an exponential time.
         remaining_depth = 0 if get_column(operand) else max_depth - 1
-        found = _find_json(_resolve(operand), remaining_depth)
+        found = _find_json(resolve_column(operand), remaining_depth)
         if found is not None:
             return found if _is_string_typed(node) else None
     return None
@@ -216,12 +216,12 @@ def _list_strings(node: exp.Expression) -> list[str]:
 def _split_path_call(node: exp.Expression) -> tuple[exp.Expression, Sequence[exp.Expression]] | None:
     """Return the document and the paths of a JSON function that reads paths, or None for any other node."""
     if isinstance(node, exp.JSONValue):
-        return _resolve(node.this), [node.args["path"]]
+        return resolve_column(node.this), [node.args["path"]]
 
     first_path = _FIRST_PATH.get(function_name(node))
     if first_path is None or not node.expressions:
         return None
-    return _resolve(node.expressions[0]), node.expressions[first_path:]
+    return resolve_column(node.expressions[0]), node.expressions[first_path:]
 
 
 def _check_array_paths(node: exp.Expression) -> Iterator[str]:
@@ -263,7 +263,7 @@ def _check_metadata_paths(node: exp.Expression) -> Iterator[str]:
         return
     document, paths = call
 
-    if not _is_metadata(document):
+    if not is_metadata(document):
         return
 
     # In JSON_EXTRACT(metadata->'$.a', '$.b'), the path continues that of the document.
@@ -303,13 +303,13 @@ def _mistypes_metadata(node: exp.Expression) -> bool:
     # metadata->'$.count' = 7
     if not name:
         has_number = any(operand.is_number or isinstance(operand, exp.Boolean) for operand in operands)
-        return has_number and any(map(_is_metadata, operands))
+        return has_number and any(map(is_metadata, operands))
 
     # JSON_CONTAINS(metadata, '{"count": 7}')
     if name not in ("JSON_CONTAINS", "JSON_OVERLAPS") or len(operands) < 2:
         return False
     document, candidate, *_ = operands
-    return _is_metadata(document) and _has_number(candidate)
+    return is_metadata(document) and _has_number(candidate)
 
 
 def _has_number(candidate: exp.Expression) -> bool:
@@ -328,10 +328,10 @@ def _has_number(candidate: exp.Expression) -> bool:
     return any(isinstance(value, int | float) for value in values)
 
 
-def _is_metadata(node: exp.Expression) -> bool:
+def is_metadata(node: exp.Expression) -> bool:
     """Return whether ``node`` is the column ``metadata``, or JSON that is extracted from it."""
     if function_name(node) == "JSON_EXTRACT" and node.expressions:
-        return _is_metadata(strip_parentheses(node.expressions[0]))
+        return is_metadata(strip_parentheses(node.expressions[0]))
     return _is_column(node, "metadata")
 
 
@@ -340,7 +340,7 @@ def _is_column(node: exp.Expression, name: str) -> bool:
     return column is not None and column.name == name
 
 
-def _resolve(node: exp.Expression) -> exp.Expression:
+def resolve_column(node: exp.Expression) -> exp.Expression:
     """Return ``node`` without parentheses. For a column of a derived table, return its expression."""
     node = strip_parentheses(node)
     column = get_column(node)
@@ -348,12 +348,12 @@ def _resolve(node: exp.Expression) -> exp.Expression:
         return node
 
     (block,) = column.table.result_blocks
-    return _resolve(block.items[column.table.columns.index(column.name)])
+    return resolve_column(block.items[column.table.columns.index(column.name)])
 
 
 def _trace_column(node: exp.Expression) -> _CatalogColumn | None:
     """Return the column of a catalog table that ``node`` is, also through a derived table."""
-    column = get_column(_resolve(node))
+    column = get_column(resolve_column(node))
     if column is None or column.table.definition is None:
         return None
     return _CatalogColumn(column.table.definition, column.name)

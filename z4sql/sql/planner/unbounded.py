@@ -24,7 +24,7 @@ _WIDEST_BOUNDS: Final = {NAMESPACE: "namespace LIKE '%'", DELIVER_AT: "deliver_a
 _NARROWING_ADVICE: Final = ". The added filter matches every task, so narrow it"
 _PREFIX_ADVICE: Final = ". A range of namespaces counts only if it is a prefix, like namespace LIKE 'shop.%'"
 _EXAMPLE_SEARCH: Final = FIND_TASKS.format(value="ada@example.com")
-_MAX_MESSAGE_BYTES: Final = 511
+MAX_MESSAGE_BYTES: Final = 511
 """The length at which MySQL's client library truncates an error message."""
 _MAX_ALIAS_CHARS: Final = 32
 _MAX_REPORTED_REFERENCES: Final = 4
@@ -130,7 +130,7 @@ def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
     messages = (
         problem + detail + advice + correction for correction in corrections for detail in (details, "")
     )
-    fitting = (message for message in messages if len(message.encode(errors="replace")) <= _MAX_MESSAGE_BYTES)
+    fitting = (message for message in messages if len(message.encode(errors="replace")) <= MAX_MESSAGE_BYTES)
     return Unbounded(next(fitting), corrected)
 
 

@@ -151,6 +151,13 @@ async def test_prepared_statements_set_variables_when_they_run(client: Client) -
     assert await client.rows("SELECT @p") == [(7,)]
 
 
+async def test_branches_that_all_assign_one_variable_give_it_their_value(client: Client) -> None:
+    choice = "CASE HOUR(deliver_at) WHEN 0 THEN @k := 4 ELSE IF(HOUR(deliver_at) = 1, @k := 5, @k := 6) END"
+    sql = f"SELECT {choice}, CAST(IF(@k = 5, @j := 1, @j := @k) AS SIGNED), @j + @k FROM tasks WHERE {BOUND}"
+    assert await client.rows(f"{sql} ORDER BY deliver_at LIMIT 3") == [(4, 4, 8), (5, 1, 6), (6, 6, 12)]
+    assert await client.rows("SELECT @k, @j") == [(6, 6)]
+
+
 async def test_do_sets_a_variable(client: Client) -> None:
     await client.result("DO @done := 40 + 2")
     assert await client.rows("SELECT @done") == [(42,)]
@@ -166,6 +173,8 @@ async def test_a_star_before_the_assignment_does_not_shift_it(client: Client) ->
     [
         (f"SELECT IF(@p = state, @r := @r + 1, @r := 1) FROM tasks WHERE {BOUND}", "ROW_NUMBER()"),
         (f"SELECT * FROM (SELECT @r := @r + 1 AS r FROM tasks WHERE {BOUND}) x", "ROW_NUMBER()"),
+        (f"SELECT CASE WHEN attempts THEN @r := 1 END, @r FROM tasks WHERE {BOUND}", "ROW_NUMBER()"),
+        (f"SELECT IF(attempts, @r := 1, @s := 1), @r FROM tasks WHERE {BOUND}", "ROW_NUMBER()"),
         (f"SELECT @p, @p := id FROM tasks WHERE {BOUND}", "LAG()"),
         (f"SELECT @r := @r * 2 FROM tasks WHERE {BOUND}", "ROW_NUMBER()"),
         (f"SELECT @r := @r + 1, @r FROM tasks WHERE {BOUND}", "ROW_NUMBER()"),

@@ -57,8 +57,6 @@ STARTED_FIRST = (
     "tests/system/test_ledger_histories.py",
     "tests/documents/test_quickstart.py",
 )
-TIER_MARKERS = {"main": (), "system": ("system", "slow"), "expensive": ("expensive",)}
-"""The markers of each value of ``--tier``. A test belongs to the last tier of which it has a marker."""
 PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"})
 
 
@@ -281,7 +279,7 @@ def pytest_collection() -> Generator[None, object, object]:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--tier",
-        choices=TIER_MARKERS,
+        choices=("main", "system", "expensive"),
         help="run only the tests of `make test`, `make test-system` or `make test-expensive` (default: all)",
     )
     parser.addoption(
@@ -302,24 +300,21 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
     source = collection_path.read_text()
     module_markers = {marker.removeprefix("pytest.mark.") for marker in read_module_markers(source)}
-    if "client" in module_markers:
-        return True
-    if find_tier(module_markers) == tier:
-        return None
-
-    # A test's own marker can only move it to a later tier than that of its module.
-    is_later_tier = find_tier(module_markers.union(TIER_MARKERS[tier])) == tier
-    has_marked_tests = any(f"pytest.mark.{name}" in source for name in TIER_MARKERS[tier])
+    tiers = {find_tier(module_markers)}
+    for name in ("system", "slow", "expensive", "essential"):
+        if f"pytest.mark.{name}" in source:
+            tiers.add(find_tier(module_markers | {name}))
 
     # False would override the other plugins and the option ``--ignore``.
-    return None if is_later_tier and has_marked_tests else True
+    return True if tier not in tiers or "client" in module_markers else None
 
 
 def find_tier(markers: set[str]) -> str:
     """Return the value of ``--tier`` that selects a test with the given markers."""
-    for tier, tier_markers in reversed(TIER_MARKERS.items()):
-        if markers.intersection(tier_markers):
-            return tier
+    if "expensive" in markers and "essential" not in markers:
+        return "expensive"
+    if markers & {"system", "slow", "essential"}:
+        return "system"
     return "main"
 
 

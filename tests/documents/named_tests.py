@@ -68,7 +68,7 @@ def find_target(name: str) -> str:
         return "scenarios"
     if is_marked("long"):
         return "long"
-    if is_marked("expensive"):
+    if is_marked("expensive") and not is_marked("essential"):
         return "expensive"
     if is_marked("system", "slow"):
         return "system"

@@ -26,7 +26,7 @@ CANDIDATE = re.compile(
     r"|wait_for\(|until\(|create_connection\("
 )
 """Matches every module that may have a literal timeout. Parsing all modules would take seconds."""
-VIRTUAL_CLOCK = re.compile(r"tests\.server\.delivery\.world|joining_world|class VirtualLoop")
+VIRTUAL_CLOCK = re.compile(r"tests\.server\.delivery\.world|joining_world|VirtualLoop")
 
 
 def find_timeouts(node: ast.AST, source: str) -> Iterator[ast.expr | None]:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.raftcore.host.joining_world import VirtualLoop
+from tests.virtual_loop import VirtualLoop
 from z4sql.sql.watchdog import Watchdog
 
 READY = {"event": "sql_ready"}

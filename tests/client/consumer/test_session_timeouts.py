@@ -144,7 +144,7 @@ def test_lease_is_renewed_until_a_partition_and_then_lost_before_a_rival_receive
         LeaseRenewer(delivery, holder)
         if disturbance == "stall":
             # The stall outlasts the part of the lease on which the consumer relies, but not the lease.
-            world.loop._virtual.now_s += 0.85 * SHORT_LEASE_S
+            world.loop.now_s += 0.85 * SHORT_LEASE_S
         elif disturbance == "reconnection":
             call.cancel()
             call = await network.opened.get()

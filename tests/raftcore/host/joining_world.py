@@ -8,7 +8,6 @@ Usage: python -m tests.raftcore.host.joining_world SEED
 """
 
 import asyncio
-import selectors
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,6 +22,7 @@ from raftcore.host.admission import HostAdmission
 from raftcore.host.config import DefaultPolicy, HostConfig
 from raftcore.host.joining import Joining
 from raftcore.transport.base import HostInfo, JoinRequest, MembershipClaim, PeerRejected, Unreachable
+from tests.virtual_loop import VirtualLoop
 
 FAULT_PERIOD_S = 25.0
 CALM_S = 60.0
@@ -33,25 +33,6 @@ LIST_KINDS = ("all", "all", "all", "one", "some", "others")
 With "all", "one" or "some", every host gets the same list, which names all, one or some of the hosts. With
 "others", the hosts get different lists that have one address in common.
 """
-
-
-class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop that advances a virtual clock to the next timer instead of sleeping."""
-
-    def __init__(self) -> None:
-        self.now_s = 0.0
-        loop = self
-
-        class Selector(selectors.DefaultSelector):
-            def select(self, timeout: float | None = None) -> list[object]:
-                assert timeout is not None, "the loop is deadlocked"
-                loop.now_s += max(timeout, 0.0)
-                return super().select(0)
-
-        super().__init__(Selector())
-
-    def time(self) -> float:
-        return self.now_s
 
 
 @dataclass

@@ -13,8 +13,8 @@ from structlog.testing import capture_logs
 from raftcore.core.errors import NotLeader
 from raftcore.host import compaction
 from raftcore.host.config import HostConfig
-from tests.raftcore.host.joining_world import VirtualLoop
 from tests.raftcore.host.led_host import config_of
+from tests.virtual_loop import VirtualLoop
 
 MIB = 1 << 20
 

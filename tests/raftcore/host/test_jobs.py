@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from raftcore import Corrupt, InvariantViolation, JobGuard, NotLeader, StorageError, StoreClosed, start_job
 from raftcore.core.errors import DiskFull
 from raftcore.host import jobs
-from tests.raftcore.host.joining_world import VirtualLoop
+from tests.virtual_loop import VirtualLoop
 
 
 @pytest.fixture

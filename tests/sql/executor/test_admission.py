@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.raftcore.host.joining_world import VirtualLoop
+from tests.virtual_loop import VirtualLoop
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.mysql.errors import SqlError, TimedOut
 from z4sql.sql.executor.admission import MAX_STALL_S, QuerySlots, SlotTimedOut, Ticket

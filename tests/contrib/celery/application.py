@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import billiard
@@ -20,13 +21,14 @@ from celery.backends.cache import CacheBackend
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.result import AsyncResult
 from celery.signals import before_task_publish
-from celery.worker.control import inspect_command
+from celery.worker.control import control_command, inspect_command
 from celery.worker.request import Request
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from tests.contrib.celery import programs  # noqa: F401 - It registers its tasks.
-from tests.waiting import wait_for
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.client import Client
 
 ROOT = Path(__file__).resolve().parents[3]
 CLOCK_JUMP_S = 3600
@@ -82,6 +84,18 @@ class Shop:
             return tuple(task.state for task in tasks) == states and tasks[-1]
 
         return wait_for(find_last, f"states {states}")
+
+
+@contextmanager
+def open_shop(cluster: Any) -> Iterator[Shop]:
+    """Yield an application on all peers of a `FaultyCluster`."""
+    first, *others = addresses = [peer.service_address for peer in cluster.members]
+    with Client(addresses, rpc_timeout=HANG_TIMEOUT_S) as client:
+        created = Shop(SimpleNamespace(client=client, address=first))
+        created.url += "?" + "&".join([f"timeout={HANG_TIMEOUT_S}", *(f"peer={one}" for one in others)])
+        created.app = create_app(created.url)
+        with created.app:
+            yield created
 
 
 def read_lines(path: Path) -> list[str]:
@@ -248,6 +262,15 @@ class RetryingTask(Task):
 def fail_once(self: Any) -> None:
     if not self.request.retries:
         raise ConnectionError("the gateway is down")
+
+
+@control_command()
+def raise_signal(state: Any, number: int) -> None:
+    """Send the worker a signal between two events of its main loop.
+
+    A cold shutdown can hang if its signal interrupts a callback of the pool, which holds the job's lock.
+    """
+    state.consumer.call_soon(signal.raise_signal, number)
 
 
 @inspect_command()

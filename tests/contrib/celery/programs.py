@@ -6,12 +6,16 @@ A call is a dictionary with a ``name`` and ``steps``. A step is one of these lis
 - ``["crash"]`` kills the process, and ``["requeue"]`` rejects the message. The call stops there the first
   time, and starts there if it is delivered again, so it never repeats an earlier step.
 - ``["fail"]`` raises an error. ``["sleep", SECONDS]`` waits, and ``["await", PATH]`` waits for a file.
+
+A program is a call that may have an errback and a next call in a chain. Its retries inherit both. The names
+of its calls start with its number and a dot.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -22,9 +26,11 @@ from typing import Any
 
 from celery import Celery, shared_task
 from celery.exceptions import Reject, Retry
+from celery.signals import task_postrun
 from celery.worker.request import Request
 
 from tests.waiting import wait_for
+from z4sql.contrib.celery.delivery import Delivery
 
 Call = dict[str, Any]
 
@@ -38,47 +44,106 @@ STYLES = {
 _COUNTDOWNS_S = (0, 0, 0.3, 2)
 
 
-def generate_call(random: Random, names: Iterator[str], depth: int) -> Call:
-    """Return a call that leads to further calls, up to `depth` levels deep."""
+def generate_call(random: Random, names: Iterator[str], depth: int, *, may_stop: bool = True) -> Call:
+    """Return a call that leads to further calls, up to `depth` levels deep.
+
+    Args:
+        may_stop: False for a call that may run several times at once, which its checkpoint does not allow.
+    """
+
+    def generate_send(style: str) -> list[Any]:
+        return [
+            style,
+            generate_call(random, names, depth - 1, may_stop=may_stop),
+            random.choice(_COUNTDOWNS_S),
+        ]
+
     name = next(names)
     steps: list[list[Any]] = []
     for _ in range(random.randint(0, 3) if depth else 0):
         style = random.choice(["catch", "catch", "continue", "send"])
-        steps.append([style, generate_call(random, names, depth - 1), random.choice(_COUNTDOWNS_S)])
+        steps.append(generate_send(style))
 
-    if interruption := random.choice([None, None, None, None, ["crash"], ["requeue"], ["sleep", 0.4]]):
+    stops = [["crash"], ["requeue"]] if may_stop else []
+    if interruption := random.choice([None, None, None, None, *stops, ["sleep", 0.4]]):
         steps.insert(random.randint(0, len(steps)), interruption)
 
     ending = random.choice(["raise", "raise", "expected", "fail", "return"])
     if ending == "fail":
         steps.append([ending])
     elif ending != "return" and depth:
-        steps.append([ending, generate_call(random, names, depth - 1), random.choice(_COUNTDOWNS_S)])
+        steps.append(generate_send(ending))
     return {"name": name, "steps": steps}
 
 
 def send_programs(app: Celery, directory: Path, seed: int, program_count: int) -> None:
     """Send generated programs, many of which share their task ID."""
     random = Random(seed)
-    names = map(str, count())
-    for _ in range(program_count):
+    for number in range(program_count):
+        names = (f"{number}.{position}" for position in count())
+        task = random.choice([run_early, run_late])
+
+        options: dict[str, Any] = {}
+        if random.random() < 0.5:
+            options["link_error"] = [report_error.s(str(directory))]
+        if random.random() < 0.5:
+            successor = generate_call(random, names, depth=random.randint(0, 1), may_stop=False)
+            options["chain"] = [task.si(str(directory), successor).set(task_id=f"next-{number}")]
+
         app.send_task(
-            random.choice([run_early.name, run_late.name]),
+            task.name,
             (str(directory), generate_call(random, names, depth=2)),
             task_id=f"shared-{random.randrange(program_count // 2)}",
             countdown=random.choice(_COUNTDOWNS_S),
+            **options,
         )
 
 
 def list_runs(directory: Path) -> list[str]:
-    """Return the name of a call for each time that it has started."""
-    path = directory / "runs"
-    return sorted(path.read_text().split()) if path.exists() else []
+    """Return the name of a call for each time that it has started, and ``NAME:ERROR`` for each errback."""
+    return sorted(_read(directory / "runs"))
+
+
+def list_started_runs(directory: Path) -> set[tuple[str, str]]:
+    """Return the z4 task and the number of retries of each run."""
+    return {tuple(line.split("@")) for line in _read(directory / "started")}
+
+
+def list_finished_runs(directory: Path) -> set[tuple[str, str]]:
+    """Return the same for the runs that have returned or raised, except to requeue their message."""
+    return {tuple(line.split("@")) for line in _read(directory / "finished")}
+
+
+def _read(path: Path) -> list[str]:
+    return path.read_text().split() if path.exists() else []
+
+
+def _append(path: Path, line: str) -> None:
+    with open(path, "a") as file:
+        file.write(f"{line}\n")
+
+
+@shared_task(name="report_error")
+def report_error(request: Any, error: Exception, traceback: Any, directory: str) -> None:
+    _, call = request.args
+    _append(Path(directory, "runs"), f"{call['name']}:{type(error).__name__}")
+
+
+@task_postrun.connect
+def _record_finish(task: Any, state: str | None, **_: Any) -> None:
+    if task.name in (run_early.name, run_late.name) and state != "REJECTED" and sys.exception() is None:
+        _record_run(task, "finished")
+
+
+def _record_run(task: Any, file_name: str) -> None:
+    if delivery := Delivery.find(task.request):
+        directory, _ = task.request.args
+        _append(Path(directory, file_name), f"{delivery.task_id}@{task.request.retries}")
 
 
 def _run(task: Any, directory: str, call: Call) -> None:
-    with open(Path(directory, "runs"), "a") as file:
-        file.write(f"{call['name']}\n")
+    _append(Path(directory, "runs"), call["name"])
+    _record_run(task, "started")
 
     checkpoint = Path(directory, f"checkpoint-{call['name']}")
     start = int(checkpoint.read_text()) if checkpoint.exists() else 0

@@ -14,11 +14,10 @@ import pytest
 from kombu import Connection
 
 from tests.contrib.celery import application as tasks
-from tests.contrib.celery.application import Shop, read_lines, run_celery_worker
+from tests.contrib.celery.application import Shop, open_shop, read_lines, run_celery_worker
 from tests.system.support.peers import FaultyCluster
 from tests.system.support.releases import imitate_release, run_source
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
-from z4sql.client import Client
 from z4sql.contrib.celery import reserve
 from z4sql.versions import TOKEN_RETURNS_SINCE
 
@@ -38,17 +37,6 @@ def shop(cluster):
     created = Shop(cluster)
     with created.app:
         yield created
-
-
-@contextmanager
-def open_shop(cluster: FaultyCluster):
-    first, *others = addresses = [peer.service_address for peer in cluster.members]
-    with Client(addresses, rpc_timeout=HANG_TIMEOUT_S) as client:
-        created = Shop(SimpleNamespace(client=client, address=first))
-        created.url += "?" + "&".join([f"timeout={HANG_TIMEOUT_S}", *(f"peer={one}" for one in others)])
-        created.app = tasks.create_app(created.url)
-        with created.app:
-            yield created
 
 
 def list_tasks(shop):

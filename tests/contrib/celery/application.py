@@ -211,6 +211,13 @@ def retry_and_block(self: Any, path: str) -> None:
     block(path)
 
 
+@shared_task(name="fail_at_length")
+def fail_at_length(path: str) -> None:
+    """Block, and then fail with an outcome that does not fit into a pipe of the default size."""
+    block(path)
+    raise ValueError("x" * 30_000)
+
+
 @shared_task(name="echo")
 def echo(value: Any) -> Any:
     return value

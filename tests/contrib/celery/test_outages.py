@@ -120,14 +120,15 @@ def test_outcomes_that_celery_reads_after_its_cancellation_decide(shop, tmp_path
     hung_path.parent.mkdir()
     early, late = (task.delay(str(path)) for task in (tasks.block, tasks.block_late))
     failed = tasks.flaky.delay(1, {"max_retries": 0}, str(path))
+    long = tasks.fail_at_length.delay(str(path))
     hung_early, hung_late = (task.delay(str(hung_path)) for task in (tasks.block, tasks.block_late))
 
-    with run_celery_worker(shop.url, log, "--concurrency=5") as worker:
+    with run_celery_worker(shop.url, log, "--concurrency=6") as worker:
         inspector = shop.app.control.inspect(timeout=HANG_TIMEOUT_S, limit=1)
-        wait_for(lambda: [len(active) for active in inspector.active().values()] == [5], "five starts")
+        wait_for(lambda: [len(active) for active in inspector.active().values()] == [6], "six starts")
         worker.send_signal(signal.SIGSTOP)
         path.with_name("continue").touch()
-        wait_for(lambda: log.read_text().count("succeeded in") == 2 and "raised unexp" in log.read_text())
+        wait_for(lambda: [log.read_text().count(end) for end in ("succeeded in", "raised unexp")] == [2, 2])
         worker.send_signal(signal.SIGQUIT)
         worker.send_signal(signal.SIGCONT)
         worker.wait(HANG_TIMEOUT_S)
@@ -137,6 +138,7 @@ def test_outcomes_that_celery_reads_after_its_cancellation_decide(shop, tmp_path
         shop.wait_for_states(result, "done")
     assert shop.wait_for_states(failed, "dead").last_error == "ConnectionError: the gateway is down"
     assert describe(failed) == "FAILURE ConnectionError"
+    assert shop.wait_for_states(long, "dead").last_error.startswith("ValueError")
     shop.wait_for_states(hung_early, "dead")
     assert shop.wait_for_states(hung_late, "scheduled").attempts == 0
 

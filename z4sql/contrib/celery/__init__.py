@@ -40,10 +40,12 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
 
 
 def _on_worker_process_init(sender: str, **_: Any) -> None:
+    from z4sql.contrib.celery.worker import enlarge_outcome_pipe, extend_spawned_process
+
+    enlarge_outcome_pipe()
+
     # A forked process has inherited the effects of `_on_worker_init`, but a spawned one has not.
     if not Cluster.is_in_daemon:
-        from z4sql.contrib.celery.worker import extend_spawned_process
-
         Cluster.is_in_daemon = True
         extend_spawned_process(hostname=sender)
 

@@ -81,7 +81,7 @@ class TaskCreates:
 
         Args:
             creator: Commits the tasks, locally or through the leader.
-            on_created: Called with the method, the namespace and the number of tasks that this peer accepted.
+            on_created: Called with the method, the namespace and the number of tasks that were created.
             on_batch: Called for each batch with its task counts by namespace and the context of its call.
             on_stream: Called for each stream. It returns a function that receives the namespace of each task.
             wall_us: Returns the wall-clock time of the cluster.
@@ -150,7 +150,8 @@ class TaskCreates:
         if created.status:
             return read_rejection(created)
 
-        self._on_created(method, task.namespace, 1)
+        if not created.is_duplicate:
+            self._on_created(method, task.namespace, 1)
         response.forwarded_to = result.forwarded_to
         fill_created_task(response.task, task, created, self._wall_us)
         return None
@@ -306,6 +307,12 @@ class TaskCreates:
 
                 counts = Counter(namespaces)
                 self._on_batch(counts, headers)
+
+                # A retry gets the same response as the original request.
+                for task, created in zip(tasks, result.results, strict=True):
+                    if created.is_duplicate:
+                        created.is_duplicate = False
+                        counts[task.namespace] -= 1
                 for namespace, count in counts.items():
                     self._on_created(method, namespace, count)
 

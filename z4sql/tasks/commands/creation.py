@@ -1,7 +1,7 @@
 """Converts the result of a command that creates tasks into an ID or an error for each requested task."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -23,6 +23,8 @@ class CreateResult:
     problems: dict[int, CreateError]
     etags: list[str] = field(default_factory=list)
     """The etag of each task, if etags were requested. The etag is empty if this request did not create it."""
+    existing: Set[int] = field(default=frozenset(), compare=False)
+    """The positions of the valid tasks that this request did not create."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -100,29 +102,37 @@ class CreateCommand:
             else:
                 ids = new_ids
 
-        return CreateResult(ids, problems, self._compute_etags(outcome, wall_us, result))
+        existing = self._find_existing(outcome, wall_us, result)
+        return CreateResult(ids, problems, self._list_etags(existing), existing)
 
     def _list_delivery_times(self, wall_us: int) -> Sequence[int]:
         """Return the delivery time of each valid task, with delays measured from ``wall_us``."""
         return [self._tasks[position].due_us(wall_us) for position in self._accepted]
 
-    def _compute_etags(self, outcome: int, wall_us: int, result: bytes) -> list[str]:
-        """Return the etag of each task that this command created, and empty strings for the others.
+    def _find_existing(self, outcome: int, wall_us: int, result: bytes) -> Set[int]:
+        """Return the positions of the accepted tasks that this command did not create."""
+        # A result with another time belongs to an earlier attempt of the request, which created the tasks.
+        if outcome == CreateOutcome.CONFLICT or wall_us != self._wall_us:
+            return set(self._accepted)
+        if outcome == CreateOutcome.DONE:
+            return frozenset()
 
-        A duplicate refers to an existing task, which may have changed. Its etag is therefore unknown.
-        """
+        outcomes = result[CREATED.size :: ITEM_BYTES]
+        return {
+            position
+            for position, item in zip(self._accepted, outcomes, strict=False)
+            if item != ItemOutcome.CREATED
+        }
+
+    def _list_etags(self, existing: Set[int]) -> list[str]:
+        """Return the etags of the new tasks. An `existing` one may have changed, so its etag is unknown."""
         if not self._etags:
             return []
 
-        # A result with another time belongs to an earlier attempt of the request, which created the tasks.
         etags = [""] * (len(self._accepted) + len(self.invalid))
-        if outcome == CreateOutcome.CONFLICT or wall_us != self._wall_us:
-            return etags
-
-        all_created = outcome == CreateOutcome.DONE
-        for ordinal, position in enumerate(self._accepted):
-            if all_created or result[CREATED.size + ITEM_BYTES * ordinal] == ItemOutcome.CREATED:
-                etags[position] = self._etags[ordinal]
+        for position, etag in zip(self._accepted, self._etags, strict=True):
+            if position not in existing:
+                etags[position] = etag
         return etags
 
     def _read_items(self, result: bytes, ids: list[str], problems: dict[int, CreateError]) -> None:

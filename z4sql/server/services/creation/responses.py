@@ -104,6 +104,8 @@ def build_batch_response(
             if isinstance(problem, UniqueKeyHeld):
                 rejected.task_id = problem.task_id
             response.results.append(rejected)
+        elif position in created.existing:
+            response.results.add(task_id=created.ids[position], is_duplicate=True)
         elif with_etags:
             response.results.add(task_id=created.ids[position], etag=created.etags[position])
         else:

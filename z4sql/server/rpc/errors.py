@@ -195,6 +195,10 @@ def _pack(detail: ErrorInfo | BadRequest | RetryInfo) -> Any:
     return packed
 
 
+UNKNOWN_FIELD = "unknown field"
+"""The start of the problem of a JSON key that names no field."""
+
+
 def invalid(field: str, problem: str) -> CallError:
     """Return an INVALID_ARGUMENT error for `field`, with `problem` as its description."""
     return CallError(StatusCode.INVALID_ARGUMENT, f"{field}: {problem}", reason="INVALID_FIELD", field=field)

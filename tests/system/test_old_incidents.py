@@ -104,17 +104,17 @@ def test_dead_hook_has_an_alert_until_one_of_its_commands_clears_it(
 
 
 @pytest.mark.parametrize("other_keys", [0, pytest.param(21_000, marks=pytest.mark.scenario)])
-def test_task_behind_a_paused_key_has_an_alert_after_a_day(cluster: TestCluster, other_keys: int) -> None:
+def test_task_behind_a_paused_key_has_an_alert_that_stays(cluster: TestCluster, other_keys: int) -> None:
     client, name = cluster.client, f"invoices{other_keys}"
     client.create_many(NewTask(name, limit_key=str(key), delay=999 * DAY) for key in range(other_keys))
     client.namespaces.set_limit(name, "Acme Inc", max_concurrency=0)
     task_id = client.create(name, limit_key="Acme Inc")
-    cluster.clock.advance(hours=23)
+    cluster.clock.advance(minutes=2)
     assert not list_alerts(cluster, name, "late")
-    cluster.clock.advance(hours=2)
+    cluster.clock.advance(hours=25)
     (alert,) = list_alerts(cluster, name, "late")
     remedy = explain(cluster, name, task_id).splitlines()[-1]
-    assert "paused limit key 'Acme Inc'" in alert and alert.endswith(remedy)
+    assert "limit key 'Acme Inc', which is paused" in alert and alert.endswith(remedy)
     run_remedy(cluster, remedy, "1")
     assert "paused" not in str(list_alerts(cluster, name, "late"))
 

@@ -54,7 +54,7 @@ NOT_IN_DELIVERIES = {
     *(*NOT_IN_EXPORTS, "failures", "error_fingerprint", "schedule", "created_by"),
     *("producer_host", "producer_process", "producer_release", "worker_name", "worker_release"),
 }
-ONLY_IN_SQL = {"lateness_ms", "lease_token"}
+ONLY_IN_SQL = {"lateness_ms", "first_lateness_ms", "is_failing", "lease_token"}
 NOT_IN_COPIES = {"request_id"}
 """The fields of a create that a copy does not take from its original."""
 BOUNDS = f"namespace = '{NAMESPACE}' AND deliver_at > '2000-01-01'"

@@ -235,7 +235,9 @@ class NamespaceGauges(Collector):
         yield due
 
         ages = GaugeMetricFamily(
-            "z4_oldest_due_age_seconds", "how long the oldest due task has waited", labels=["task_namespace"]
+            "z4_oldest_due_age_seconds",
+            "how long the oldest due task has waited, except during a pause or another expected wait",
+            labels=["task_namespace"],
         )
         overdue_ages_s = {namespace: age_s for age_s, namespace in published.overdue}
         for label, age_s in (published.ages_s | overdue_ages_s).items():

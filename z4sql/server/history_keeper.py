@@ -13,17 +13,17 @@ from raftcore import JobGuard
 from z4sql.fairness.time_slices import TimeSliced
 from z4sql.server.delivery.dispatcher import Dispatcher
 from z4sql.server.diagnostics.alerts import describe_cause
+from z4sql.server.diagnostics.history import ENDS_OF_OVERDUE
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import require_open
 from z4sql.server.services.context import ServiceContext
-from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.waits import OVERDUE_US
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.history import format_time_us
 from z4sql.tasks.tables.namespaces import NamespaceSettings
 
 _POLL_S: Final = 0.5
 _CHECK_S: Final = 2.0
-_LATE_US: Final = 1_000_000
 _IDLE_RATIO: Final = 10
 """The minimum time between two checks of the namespaces, as a multiple of the duration of the last one."""
 _MIN_OVERDUE_US: Final = 10_000_000
@@ -138,16 +138,16 @@ class HistoryKeeper:
         """Return the rows for the periods that have started or ended, and update ``recorded`` with them."""
         wall_us = self._context.clock.wall_us()
         ages_us = self._dispatcher.overdue_us
-        overdue = {name for name, age_us in ages_us.items() if age_us >= _LATE_US}
+        overdue = {name for name, age_us in ages_us.items() if age_us >= OVERDUE_US}
 
         rows: list[_Row] = []
         async for name in TimeSliced(sorted(recorded.keys() - overdue)):
             settings = reader.settings(name)
-            if settings is None:  # The namespace was deleted.
+            if settings is None or settings.is_paused(wall_us):  # The row of that change ends the period.
                 del recorded[name]
             elif name in ages_us:  # A new leader may not have measured the namespace yet.
                 del recorded[name]
-                rows.append((name, "caught_up", {"is_paused": settings.is_paused(wall_us)}))
+                rows.append((name, "caught_up", {}))
 
         rows += await self._check_overdue(reader, overdue, recorded, wall_us)
         return rows
@@ -169,9 +169,9 @@ class HistoryKeeper:
         rows: list[_Row] = []
         async for name in TimeSliced(sorted(overdue)):
             settings = reader.settings(name) or NamespaceSettings()
-            running = reader.counts(name)[State.LEASED]
+            used_slots = reader.count_used_slots(name, settings)
             sample = describe_cause(
-                consumers[name], credit[name], running, settings.max_concurrency, settings.rate_limit
+                consumers[name], credit[name], used_slots, settings.max_concurrency, settings.rate_limit
             )
 
             delay = previous.get(name) or _Delay(wall_us, Counter())
@@ -222,7 +222,7 @@ def _read_open_periods(reader: TaskReader) -> dict[str, str]:
         if not start:
             continue
 
-        ends = (history.read_latest(name, kind) for kind in ("caught_up", "namespace_deleted"))
+        ends = (history.read_latest(name, kind) for kind in ENDS_OF_OVERDUE)
         is_open = all(end is None or end.index < start.index for end in ends)
         if is_open:
             causes[name] = json.loads(start.detail)["cause"]

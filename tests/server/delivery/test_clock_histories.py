@@ -37,6 +37,7 @@ from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.ordering.waits import NEVER
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.transitions.leasing import lease_outcome
 
@@ -354,8 +355,8 @@ class History:
                 task = tasks.task_at(item.task_key)
                 assert task is not None
                 self.judge(task.id, self.wanted.pop(task.id), delivered=True)
-        next_us = reader.first_waiting_us(b"n")
-        return None if next_us is None else max(next_us - now_us, 1)
+        next_us = reader.find_first_us(b"n", NEVER)
+        return None if next_us == NEVER else max(next_us - now_us, 1)
 
     def judge(self, task_id: str, wanted: ExpectedDelivery, *, delivered: bool) -> None:
         """Record a violation if the task was delivered too early or is overdue."""

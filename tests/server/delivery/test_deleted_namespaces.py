@@ -21,7 +21,7 @@ def test_counter_evicts_the_backlogs_of_deleted_namespaces(tmp_path):
         counter = DueCounter(world)
         for name in ("kept", *(f"gone{number}" for number in range(20))):
             await world.create([NewTask(name)] * 70)
-            assert counter.estimate(name, world.monotonic_us()) == 70
+            assert counter.estimate(name, world.monotonic_us())[0] == 70
             if name != "kept":
                 await delete_namespace(world, name)
 

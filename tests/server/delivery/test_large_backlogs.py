@@ -29,8 +29,8 @@ def test_large_due_count_is_finished_in_the_background(tmp_path: Path) -> None:
         for _ in range(5):
             await world.create([NewTask("n")] * 900 + [NewTask("n", tts_seconds=3_600)] * 100)
         counter, now_us = DueCounter(world), world.monotonic_us()
-        assert 0 < counter.estimate("n", now_us) < 4_500
-        assert await counter.count("n", now_us, time.monotonic() + 600) == 4_500
+        assert 0 < counter.estimate("n", now_us)[0] < 4_500
+        assert (await counter.count("n", now_us, time.monotonic() + 600))[0] == 4_500
         world.machine.close()
 
     run(scenario())
@@ -103,13 +103,13 @@ def test_idle_leader_does_not_reread_a_backlog_but_notices_due_and_expired_tasks
         for _ in range(count // 600):
             await world.create([NewTask("n")] * 600)
         counter = DueCounter(world)
-        assert await counter.count("n", world.monotonic_us(), time.monotonic() + 600) == count + 1
+        assert (await counter.count("n", world.monotonic_us(), time.monotonic() + 600))[0] == count + 1
         await asyncio.sleep(10)
         monkeypatch.setattr(DueReader, "_items", count_items)
         await asyncio.sleep(30)
         assert 0 < sum(sizes) < count / 2
         await asyncio.sleep(20)
-        assert await counter.count("n", world.monotonic_us(), time.monotonic() + 600) == count + 2
+        assert (await counter.count("n", world.monotonic_us(), time.monotonic() + 600))[0] == count + 2
         await world.create([NewTask("n", deliver_at_us=clock_us - 1, expire_at_us=clock_us + 70_000_000)])
         for expired in (1, 2):
             await asyncio.sleep(25)

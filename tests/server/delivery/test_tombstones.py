@@ -183,10 +183,10 @@ def test_reads_without_a_low_watermark_do_not_skip_flushed_tombstones(
             await world.create([NewTask("other")])
 
         before = world.count_skipped()
-        assert DueCounter(world).estimate("n", world.monotonic_us()) == 0
-        assert world.reader.count_due("n", world.wall_us(), 1_000) == 0
-        assert world.reader.first_due_us("n") == later_us
-        assert world.reader.first_dues_us()["n"] == later_us
+        assert DueCounter(world).estimate("n", world.monotonic_us())[0] == 0
+        due, first_us = world.reader.due_reader(), later_us - world.clock().offset_us
+        assert due.examine_due(b"n", world.monotonic_us(), 1_000)[0] == 0
+        assert due.find_first_us(b"n", first_us) == due.first_waiting_by_namespace()[b"n"] == first_us
         assert any(list(lanes_in(world.store(), b"\1n", b""))) == bool(field)
 
         await world.create_unleased(build_task(1, SECOND_US))

@@ -7,7 +7,9 @@ import pytest
 
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import Grant
-from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
+from z4sql.server.diagnostics.activity import Activity
+from z4sql.server.diagnostics.checks import compute_alerts
+from z4sql.server.diagnostics.namespaces import Workload
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.reading.reader import TaskReader
@@ -26,5 +28,5 @@ def test_late_and_skipping_schedules_are_reported_only_if_granted(tmp_path: Path
         for namespace in ("own", "hidden"):
             log.execute_command(machine, commands.create_due_tasks(reader.schedule(namespace, "skipping")))
     workload = Workload(datetime.fromtimestamp(log.wall_us / 1e6, UTC), [], [], {}, True)
-    alerts, _ = compute_alerts(reader, Grant((pattern,)), workload, Activity([], {}, []))
+    alerts, _ = compute_alerts(reader, Grant((pattern,)), workload, Activity())
     assert sum("hidden" in repr(alert) for alert in alerts) == len(alerts) - 2 == (2 if pattern == "*" else 0)

@@ -55,7 +55,8 @@ def fail(*failures: Failure) -> dict[str, Any]:
 def describe(changes: dict[str, Any], namespace: Namespace = NAMESPACE, **circumstances: Any) -> str:
     """Return an explanation without the sentence that has only the creation time."""
     history = ListedHistory(circumstances.pop("history", ()))
-    lines, remedy = explain(Situation(replace(TASK, **changes), namespace, NOW, history, **circumstances))
+    circumstances.setdefault("evidence", Evidence(is_failing=bool(changes.get("attempts"))))
+    lines, remedy, _ = explain(Situation(replace(TASK, **changes), namespace, NOW, history, **circumstances))
     text = check_brevity("\n".join([*lines, remedy]).strip())
     created = f"\nIt was created at {changes.get('created_at', TASK.created_at):%FT%T}Z"
     assert created in text
@@ -271,7 +272,7 @@ def test_explanation_has_at_most_seven_lines_when_every_topic_has_something_to_s
     for state, namespace in product(states, (NAMESPACE, PAUSED)):
         task = replace(TASK, **fail(FAILURE, TIMEOUT) | origin | {"attempts": 3} | state)
         explanation = explain(Situation(task, namespace, NOW, ListedHistory(history), [], evidence))
-        for lines, remedy in (explanation, explanation.warn_of_missing_leader(is_cause=True)):
+        for lines, remedy, _ in (explanation, explanation.warn_of_missing_leader(is_cause=True)):
             assert len(lines) + bool(remedy) <= MAX_LINES and task.last_error in str(lines)
 
 

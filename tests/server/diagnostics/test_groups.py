@@ -7,9 +7,11 @@ import pytest
 
 from tests.tasks.task_log import TaskLog, opened, read_due
 from z4sql.access.users import EVERYTHING
+from z4sql.server.diagnostics.activity import Activity
 from z4sql.server.diagnostics.alerts import StuckGroup
-from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
+from z4sql.server.diagnostics.checks import compute_alerts
 from z4sql.server.diagnostics.groups import find_stuck_groups
+from z4sql.server.diagnostics.namespaces import Workload
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.reading.reader import TaskReader
@@ -150,7 +152,7 @@ def test_group_with_a_scope_counts_only_readable_namespaces(tmp_path: Path) -> N
 def test_thousand_groups_make_few_rows(group: Group, namespaces: int, rows: int) -> None:
     stuck = [StuckGroup(f"n{n % namespaces}", "g", f"T{n}", "down", to_datetime(-n), 1) for n in range(1_000)]
     workload = Workload(to_datetime(0), [], [], None, False)
-    alerts, notes = compute_alerts(group.reader, EVERYTHING, workload, Activity([], {}, [], stuck))
+    alerts, notes = compute_alerts(group.reader, EVERYTHING, workload, Activity(stuck_groups=stuck))
     assert (len(alerts), bool(notes)) == (rows, rows < namespaces)
     assert f"{1_000 // namespaces:,} stuck groups" in alerts[0].text
     assert f"blocked by task T{1_000 - namespaces}," in alerts[0].text

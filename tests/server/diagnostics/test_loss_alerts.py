@@ -1,12 +1,13 @@
-"""Tests each condition of the alerts for expired tasks, dead hooks and paused keys, without a peer."""
+"""Tests each condition of the alerts for expired tasks, dead hooks and blocked keys, without a peer."""
 
 from pathlib import Path
 
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import Grant
+from z4sql.server.diagnostics.activity import Activity
 from z4sql.server.diagnostics.alerts import Alert
-from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
-from z4sql.server.diagnostics.namespaces import read_namespaces
+from z4sql.server.diagnostics.checks import compute_alerts
+from z4sql.server.diagnostics.namespaces import read_workload
 from z4sql.server.diagnostics.wording import format_time
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
@@ -18,7 +19,8 @@ from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 from z4sql.times import to_datetime
 
-HOUR_US = 3_600_000_000
+MINUTE_US = 60_000_000
+HOUR_US = 60 * MINUTE_US
 
 
 class State:
@@ -47,8 +49,8 @@ class State:
 
     def list_alerts(self, pattern: str = "*") -> list[Alert]:
         reader, grant, now = TaskReader(self._machine.store), Grant((pattern,)), to_datetime(self.log.wall_us)
-        workload = Workload(now, read_namespaces(reader, grant, now), [], None, False)
-        return compute_alerts(reader, grant, workload, Activity([], {}, []))[0]
+        workload = read_workload(reader, grant, now)
+        return compute_alerts(reader, grant, workload, Activity())[0]
 
 
 def test_losses_are_reported_largest_first_and_only_if_granted(tmp_path: Path) -> None:
@@ -76,17 +78,27 @@ def test_expiries_are_reported_for_a_day_from_the_earliest_one(tmp_path: Path) -
         assert [alert.tasks for alert in state.list_alerts()] == counts
 
 
-def test_alert_names_the_paused_key_with_the_oldest_task_after_a_day(tmp_path: Path) -> None:
+def test_alert_names_the_blocked_key_with_the_oldest_task_after_ten_minutes(tmp_path: Path) -> None:
     state = State(tmp_path)
-    for key, max_concurrency in (("limited", 1), ("m", 0), ("z", 0), ("a", 0), ("recent", 0)):
-        state.execute(state.log.builder.set_limit("n", key, max_concurrency=max_concurrency))
+    for key in ("m", "z", "a", "recent"):
+        state.execute(state.log.builder.set_limit("n", key, max_concurrency=0))
         state.create(NewTask("n", limit_key=key))
-        state.log.wall_us += 2 * HOUR_US
-    state.log.wall_us += 15 * HOUR_US
+        state.log.wall_us += 2 * MINUTE_US
     assert not state.list_alerts()
-    state.log.wall_us += 6 * HOUR_US
+
+    state.log.wall_us += 7 * MINUTE_US
     (alert,) = state.list_alerts()
-    assert "limit key 'm', and 2 other such keys" in alert.text
+    assert alert.text.startswith("has 1 task waiting for limit key 'm', which is paused")
+    assert "The oldest is overdue by 15 min. Tasks also wait for 2 other keys." in alert.text
+
+    # Without a worker, the key's task moves to the other alert.
+    for key in ("m", "z", "a"):
+        state.execute(state.log.builder.set_limit("n", key, max_concurrency=1))
+    assert [alert.text[:10] for alert in state.list_alerts()] == ["has 1 task"]
+    state.log.wall_us += 3_000_000
+    assert [alert.text for alert in state.list_alerts()] == [
+        "has overdue tasks: 4 tasks are overdue, the oldest by 15 min"
+    ]
 
 
 def test_archive_is_reported_only_while_it_delays_a_deletion(tmp_path: Path) -> None:

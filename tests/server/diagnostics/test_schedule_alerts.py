@@ -6,8 +6,10 @@ from pathlib import Path
 from raftcore import Batch
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import EVERYTHING
+from z4sql.server.diagnostics.activity import Activity
 from z4sql.server.diagnostics.alerts import OverdueNamespace
-from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
+from z4sql.server.diagnostics.checks import compute_alerts
+from z4sql.server.diagnostics.namespaces import Workload
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.reading.reader import TaskReader
@@ -39,7 +41,7 @@ class Schedules:
         """Return the namespace of each alert about skipped runs, and the notes."""
         now = datetime.fromtimestamp((self.log.wall_us + later_us) / 1e6, UTC)
         workload = Workload(now, [], [], {}, True)
-        alerts, notes = compute_alerts(self._reader, EVERYTHING, workload, Activity([], {}, []))
+        alerts, notes = compute_alerts(self._reader, EVERYTHING, workload, Activity())
         return [alert.about for alert in alerts if "skipped" in alert.text], notes
 
 
@@ -83,10 +85,11 @@ def test_overdue_task_of_a_schedule_without_a_worker_names_the_command_to_delete
         schedules.add(namespace, namespace)
     now = datetime.fromtimestamp(schedules.log.wall_us / 1e6, UTC)
     consumers = {"shop.removed": 0, "shop.busy": 1, "shop.unscheduled": 0}
-    overdue = [OverdueNamespace(name, 1, now - timedelta(hours=1), consumers[name], 0) for name in consumers]
+    oldest = now - timedelta(hours=1)
+    overdue = [OverdueNamespace(name, 1, oldest, oldest, consumers[name], 0) for name in consumers]
 
     workload = Workload(now, [], overdue, {}, True)
-    alerts, _ = compute_alerts(schedules._reader, EVERYTHING, workload, Activity([], {}, []))
+    alerts, _ = compute_alerts(schedules._reader, EVERYTHING, workload, Activity())
 
     commands = {alert.about: f"z4t schedule delete {alert.about}" in alert.text for alert in alerts}
     assert commands == {"shop.removed": True, "shop.busy": False, "shop.unscheduled": False}

@@ -70,8 +70,7 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     assert "(reason: incident 7)" in explain(port, "late.mail", task_id)
     cluster.clock.advance(hours=1)
     client.quotas.set("late.*", max_tasks=1)
-    alerts = str(query_replica(port, "SELECT message FROM alerts"))
-    assert "late.mail is paused" in alerts and "late.* has used 1 of its quota of 1" in alerts
+    assert "late.* has used 1 of its quota of 1" in str(query_replica(port, "SELECT message FROM alerts"))
     client.quotas.delete("late.*")
     client.namespaces.resume("late.*")
 
@@ -88,7 +87,6 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     assert "no worker of 'late.mail' is connected" in explain(port, "late.mail", task_id)
     with change_reason("overload"):
         client.namespaces.set("late.mail", max_concurrency=0)
-    assert "has reached its concurrency limit of 0" in str(query_replica(port, "SELECT message FROM alerts"))
     assert re.search(r"limit is 0.\n.*max_concurrency .*overload", explain(port, "late.mail", task_id))
     wait_for_row("reached its concurrency limit of 0")
     client.namespaces.set("late.mail", max_concurrency=5)
@@ -100,6 +98,20 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     prompt = client.create("late.mail")
     finish(client, "late.mail")
     assert "paused" not in explain(port, "late.mail", prompt)
+
+
+def test_pause_is_not_recorded_as_catching_up(cluster: TestCluster) -> None:
+    def is_recorded(kind: str, namespace: str) -> bool:
+        cluster.clock.advance(seconds=5)
+        sql = f"SELECT 1 FROM changes WHERE namespace = '{namespace}' AND kind = '{kind}'"
+        return bool(query_replica(cluster.sql_port, sql))
+
+    cluster.client.create_many([NewTask("halted"), NewTask("served")])
+    wait_for(lambda: is_recorded("overdue", "halted") and is_recorded("overdue", "served"), "the periods")
+    cluster.client.namespaces.pause("halted")
+    finish(cluster.client, "served")
+    wait_for(lambda: is_recorded("caught_up", "served"), "the end of the other period")
+    assert not is_recorded("caught_up", "halted")
 
 
 def test_removal_is_explained_when_a_retry_has_moved_the_task(cluster: TestCluster) -> None:
@@ -283,7 +295,6 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         assert select(sql) == [("a.mail",), ("a.new",)], "the forged creators of a.new were rejected"
 
         second.kill()
-        wait_for(lambda: "quorum is lost" in str(select("SELECT message FROM alerts")), "the alert")
         wait_for(lambda: "has no leader" in str(select("SELECT message FROM alerts")), "no leader")
         leaderless_at = datetime.now(UTC)
         assert explain(port, "a.mail", ids[2], "ada", "pw").startswith("This peer cannot reach a leader")

@@ -12,6 +12,8 @@ from starlette.requests import Request
 from tests.server.services.contexts import build_context
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import Grant
+from z4sql.server.services import shared_results
+from z4sql.server.services.alerts import Alerts
 from z4sql.server.services.live_tables import LiveRows
 from z4sql.server.web import overview
 from z4sql.tasks.formats.model import NewTask
@@ -30,7 +32,8 @@ READABLE = {
 async def test_cached_overview_has_exactly_the_namespaces_of_its_grant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(overview, "time", SimpleNamespace(monotonic=lambda: 1_000.0))
+    for module in (overview, shared_results):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 1_000.0))
     log, machine = TaskLog(), opened(tmp_path)
     log.create(machine, [NewTask(name) for name in NAMES])
     context = build_context(reader=TaskReader(machine.store), now_us=log.wall_us + 3_600_000_000)
@@ -43,10 +46,11 @@ async def test_cached_overview_has_exactly_the_namespaces_of_its_grant(
         admit_request=lambda _, request: SimpleNamespace(user_name="ann", grant=Grant(request["patterns"]))
     )
     for first, second in permutations(READABLE, 2):
-        endpoint = overview.Overview(context, live, sql, history, guard)
+        service = Alerts(context, live, history, sql.rows)
+        endpoint = overview.Overview(context, service, sql, guard)
         for patterns in (first, second, first):
             response = await endpoint.respond(Request({"type": "http", "patterns": patterns}))
             shown = {name for name in NAMES if f'"{name}"'.encode() in response.body}
             assert shown == READABLE[patterns], (first, second)
-        alerts = await endpoint.list_rows("ann", Grant(second))
+        alerts = await service.list_rows("ann", Grant(second))
         assert {row.get("namespace") for row in alerts.rows} - {None} == READABLE[second], (first, second)

@@ -282,7 +282,7 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
     assert (content["dead"], content["done_last_hour"]) == (dead, number - dead)
     alert = f"has {dead} new dead tasks with the same error in the last hour"
     assert [item["text"] for item in content["alerts"] if item["kind"] != "rejected"] == [alert]
-    query = f"SELECT lateness_ms FROM tasks WHERE namespace = 'mail_done' AND {TODAY} ORDER BY lateness_ms"
+    query = f"SELECT first_lateness_ms FROM tasks WHERE namespace = 'mail_done' AND {TODAY} ORDER BY 1"
     rows = send_http(port, "/v1/sql", {"query": query}, as_user(READER)).content["rows"]
     exact_ms = rows[number * 99 // 100 - 1][0]  # type: ignore[index]
     (point,) = content["lateness"][-1:]

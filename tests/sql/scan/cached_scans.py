@@ -35,7 +35,7 @@ VALUES = ("", "v", "vv", "1", "2")
 COLUMNS = (
     *("namespace", "id", "deliver_at", "created_at", "metadata", "state", "attempts", "next_attempt_at"),
     *("lease_owner", "lease_until", "last_error", "last_attempt_at", "finished_at", "request_id"),
-    *("expire_at", "lease_token", "lateness_ms"),
+    *("expire_at", "lease_token", "lateness_ms", "is_failing", "first_lateness_ms"),
     *(row.column for row in TASK_FIELDS),
 )
 Row = dict[str, object]

@@ -60,7 +60,8 @@ def check_archived_tasks(peer: PeerProcess, location: str, kind: str) -> None:
     """Archive three tasks, and assert that SQL returns the same rows from the archive and from the store."""
     archive_three_tasks(peer, location, kind)
     assert query(peer.ports.sql, "SHOW TABLES LIKE 'arch%'") == [("archived_tasks",)]
-    columns = ", ".join(column.name for column in TASKS.columns)
+    # The archive has no events, from which the first delivery is known.
+    columns = ", ".join(column.name for column in TASKS.columns).replace("first_lateness_ms", "NULL")
     live = query(peer.ports.sql, f"SELECT {columns} FROM tasks WHERE {BOUNDS} ORDER BY id")
     assert len(live) == 3
     assert query(peer.ports.sql, f"SELECT * FROM archived_tasks WHERE {BOUNDS} ORDER BY id") == live

@@ -65,6 +65,8 @@ def test_clock_step_neither_hides_a_due_task_nor_misstates_its_wait(tmp_path: Pa
     machine.apply([log.add(log.builder.set_clock(step_us))])
     reader, now_us = TaskReader(machine.store), log.wall_us + step_us
     expected = {"delayed": now_us - (4 * HOUR_US - 5_000_000), "timed": START_US + HOUR_US}
-    assert {name: reader.due_since_us(name, now_us) for name in expected} == expected
-    assert reader.first_dues_us() == expected
+    due, offset_us = reader.due_reader(), reader.clock().offset_us
+    firsts_us = {name.encode(): wall_us - offset_us for name, wall_us in expected.items()}
+    assert {name: due.find_first_us(name, now_us - offset_us) for name in firsts_us} == firsts_us
+    assert due.first_waiting_by_namespace() == firsts_us
     machine.close()

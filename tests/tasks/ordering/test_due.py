@@ -7,6 +7,7 @@ from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.ordering.due import Due, DueReader
+from z4sql.tasks.ordering.waits import NEVER
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
@@ -30,8 +31,8 @@ def test_grouped_task_is_not_counted_as_due_during_its_backoff(tmp_path: Path) -
 
         reader = DueReader(machine.store)
         for until_us, expected in ((retry_us - 1, 0), (retry_us, 1)):
-            assert list(reader.count_due_in_steps(b"n", None, until_us)) == [expected]
-            assert reader.count_due(b"n", until_us) == expected
+            tasks, waits, _ = reader.examine_due(b"n", until_us, 10)
+            assert (tasks, waits.due_us) == (expected, retry_us if expected else NEVER)
 
 
 def test_expiry_of_a_blocked_task_is_not_a_due_time(tmp_path: Path) -> None:
@@ -43,5 +44,5 @@ def test_expiry_of_a_blocked_task_is_not_a_due_time(tmp_path: Path) -> None:
         log.create(machine, [member, callback])
 
         reader = DueReader(machine.store)
-        assert reader.first_waiting_us(b"n") == first_us - log.offset_us
+        assert reader.find_first_us(b"n", NEVER) == first_us - log.offset_us
         assert reader.first_waiting_by_namespace() == {b"n": first_us - log.offset_us}

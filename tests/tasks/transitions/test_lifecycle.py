@@ -23,6 +23,7 @@ from z4sql.tasks.formats.events import MAX_EVENTS, EventKind, append_event, deco
 from z4sql.tasks.formats.model import NewTask, Task, id_key, task_key_range
 from z4sql.tasks.formats.record import ETAG_BYTES, State
 from z4sql.tasks.ordering.due import Due, DueReader, cursor_before
+from z4sql.tasks.ordering.waits import NEVER
 from z4sql.tasks.reading.finished_reader import FinishedReader
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
@@ -400,7 +401,7 @@ def test_cursor_precedes_tasks_due_at_its_time(bench: Bench) -> None:
     assert [due.next_attempt_at_us - START_US for due in found] == [2, 2]
     assert reader.find_wake_us(b"\1n", cursor) == bench.monotonic_us + 2
     assert reader.find_wake_us(b"\1n", found[-1].cursor) == bench.monotonic_us + 3
-    assert reader.first_waiting_us(b"nn") is None
+    assert reader.find_first_us(b"nn", NEVER) == NEVER
 
 
 def test_tasks_finished_at_same_timestamp_are_found_despite_earlier_reads(bench: Bench) -> None:

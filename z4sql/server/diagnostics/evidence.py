@@ -49,6 +49,7 @@ class Evidence(NamedTuple):
         parent: The task that created this one.
         key_holder: The other task that has acquired this task's unique key most recently.
         is_key_paused: Whether the task is blocked by a limit key whose concurrency limit is 0.
+        is_failing: Whether the task waits for a retry.
         rate_limited_tasks: The number of waiting tasks of the task's limit key, if its rate limit blocks it.
     """
 
@@ -60,6 +61,7 @@ class Evidence(NamedTuple):
     parent: Task | None = None
     key_holder: Task | None = None
     is_key_paused: bool = False
+    is_failing: bool = False
     rate_limited_tasks: int = 0
 
 

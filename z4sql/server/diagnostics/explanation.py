@@ -45,6 +45,7 @@ class Explanation(NamedTuple):
     lines: list[str]
     remedy: str = ""
     """A line that suggests what to do, or "" if there is none."""
+    is_failing: bool = False
 
     def warn_of_missing_leader(self, *, is_cause: bool) -> Explanation:
         """Return the explanation with a line about the missing leader. It may displace the last line."""
@@ -73,7 +74,8 @@ def explain(case: Situation) -> Explanation:
         explain_cause(task, evidence.same_cause),
         to_line(origin, describe_steps(task), describe_uncounted_run(task, obstacle)),
     )
-    return Explanation([to_line(line) for line in lines if line], to_line(_suggest_remedy(case)))
+    remedy = to_line(_suggest_remedy(case))
+    return Explanation([to_line(line) for line in lines if line], remedy, evidence.is_failing)
 
 
 def _explain_obstacle(case: Situation) -> str:

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from z4sql.model import Namespace, Task, TaskEvent
 
 _MIN_DELAY: Final = timedelta(seconds=1)
+ENDS_OF_OVERDUE: Final = ("caught_up", "paused", "namespace_deleted")
+"""The kinds of changes that end a recorded period of overdue tasks."""
 _MIN_SHARE: Final = 0.2
 """The share of a delay that a period must cover to be cited as its cause."""
 _MAX_REMOVALS: Final = 2
@@ -329,7 +331,7 @@ def _list_stoppages(history: History, delay: Period, now: datetime) -> Iterator[
         if end < now:
             yield Period(row.at, end, f"The namespace was paused {row.describe()}, until {format_time(end)}.")
 
-    for row, next_row in _pair_with_next(history, delay, "overdue", "caught_up", "namespace_deleted"):
+    for row, next_row in _pair_with_next(history, delay, "overdue", *ENDS_OF_OVERDUE):
         # A new cause is recorded some time after it starts, but it ends the previous period when it starts.
         start = row.get_time("since") or row.at
         end = now

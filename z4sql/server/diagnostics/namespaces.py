@@ -1,29 +1,30 @@
 """Reads the task counts and the overdue tasks of each namespace from this peer's state."""
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from typing import Any, Final
 
-from raftcore import StorageError
 from z4sql.access.users import Grant
 from z4sql.server.diagnostics.alerts import OverdueNamespace
 from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.waits import NEVER, OVERDUE_US, Waits
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import NamespaceSettings
+from z4sql.times import to_datetime, to_epoch_us
 
 MAX_EXAMINED: Final = 200
 """Maximum number of namespaces that one check or one SQL statement examines."""
-_LATE_US: Final = 1_000_000
 _MAX_SINGLE_READS: Final = 500
 """Maximum number of namespaces whose earliest due times are read one by one.
 
 For more namespaces, a single scan of all namespaces is faster.
 """
-_LATE: Final = timedelta(microseconds=_LATE_US)
-"""How long a task must have been due before the overview reports it as overdue."""
 _MAX_OVERDUE: Final = 100_000
-"""Maximum number of overdue tasks that are counted, across all namespaces."""
+"""Maximum number of tasks that are examined to count the overdue ones, across all namespaces."""
+_MAX_QUEUED: Final = 20_000
+"""The same limit for the namespaces in which only blocked tasks can be overdue."""
 
 Consumers = Mapping[str, Sequence[Mapping[str, Any]]]
 """The rows of the SQL table ``consumers``, by namespace."""
@@ -36,8 +37,7 @@ class NamespaceStatus:
     name: str
     paused: bool
     tasks: Mapping[State, int]
-    due_since: datetime | None
-    """The due time of the oldest overdue task, or None if there is none or the namespace is paused."""
+    has_lanes: bool
     settings: NamespaceSettings
 
     @property
@@ -46,84 +46,112 @@ class NamespaceStatus:
         return self.tasks[State.SCHEDULED] + self.tasks[State.LEASED] + self.tasks[State.DEAD]
 
 
-def _read_due_since_us(reader: TaskReader, names: Sequence[str], wall_us: int) -> dict[str, int]:
-    """Return the due time of the oldest task that is due at `wall_us`, for each of `names` that has one."""
-    firsts: Mapping[str, int | None]
-    if len(names) > _MAX_SINGLE_READS:
-        firsts = reader.first_dues_us()
-    else:
-        firsts = {name: reader.first_due_us(name) for name in names}
+@dataclass(slots=True, frozen=True)
+class Workload:
+    """The current state of the namespaces that a user may read.
 
-    dues_us = {name: firsts.get(name) for name in names}
-    return {name: due_us for name, due_us in dues_us.items() if due_us is not None and due_us <= wall_us}
-
-
-def read_namespaces(reader: TaskReader, grant: Grant, now: datetime) -> list[NamespaceStatus]:
-    """Read the task statistics of the namespaces that `grant` allows, and return them largest first.
-
-    This function blocks on disk reads, so run it in a thread.
+    Attributes:
+        at: The time at which the state was read.
+        namespaces: The namespaces, largest first.
+        overdue: The namespaces that have overdue tasks and are not paused, longest wait for a worker first.
+        consumers: The connected consumers, or None if there is no leader.
+        has_all_consumers: False if `consumers` omits some, because there are too many.
+        has_all_overdue: False if `overdue` may omit some tasks.
     """
-    wall_us = int(now.timestamp() * 1e6)
-    counts = reader.counts_of_namespaces()
-    settings = {
-        name: one for name, one in reader.namespaces().items() if grant.everything or grant.allows(name)
-    }
-    paused = {name: one.is_paused(wall_us) for name, one in settings.items()}
-    no_tasks = dict.fromkeys(State, 0)
-    tasks = {name: counts.get(name, no_tasks) for name in settings}
 
-    # Only a namespace that has scheduled tasks and is not paused can be overdue.
-    waiting = [name for name, counted in tasks.items() if counted[State.SCHEDULED] and not paused[name]]
-    due_since_us = _read_due_since_us(reader, waiting, wall_us - _LATE_US)
+    at: datetime
+    namespaces: Sequence[NamespaceStatus]
+    overdue: Sequence[OverdueNamespace]
+    consumers: Consumers | None
+    has_all_consumers: bool
+    has_all_overdue: bool = True
 
-    statuses = []
-    for name, counted in tasks.items():
-        due_since: datetime | None = None
-        if name in due_since_us:
-            due_since = datetime.fromtimestamp(due_since_us[name] / 1e6, UTC)
-        statuses.append(NamespaceStatus(name, paused[name], counted, due_since, settings[name]))
-    return sorted(statuses, key=lambda entry: (-entry.size, entry.name))
+    def count_tasks(self) -> tuple[int, int]:
+        """Return the numbers of all tasks, and of the done and dead ones, outside the paused namespaces."""
+        tasks = [entry.tasks for entry in self.namespaces if not entry.paused]
+        finished = sum(counts[State.DONE] + counts[State.DEAD] for counts in tasks)
+        unfinished = sum(counts[State.SCHEDULED] + counts[State.LEASED] for counts in tasks)
+        return finished + unfinished, finished
 
 
-def find_overdue(
+def read_workload(
     reader: TaskReader,
-    namespaces: Sequence[NamespaceStatus],
-    consumers: Consumers | None,
+    grant: Grant,
     now: datetime,
-) -> list[OverdueNamespace]:
-    """Return up to `MAX_EXAMINED` namespaces with overdue tasks, longest wait first. Run this in a thread."""
-    since = {entry.name: entry.due_since for entry in namespaces if entry.due_since is not None}
-    entries = {entry.name: entry for entry in namespaces}
-    names = sorted(since, key=since.__getitem__)[:MAX_EXAMINED]
-    late_us = int((now - _LATE).timestamp() * 1e6)
+    consumer_rows: Iterable[Mapping[str, Any]] | None = None,
+    *,
+    is_truncated: bool = False,
+) -> Workload:
+    """Read the namespaces that `grant` allows. This function blocks on disk reads, so run it in a thread."""
+    consumers: dict[str, list[Mapping[str, Any]]] = defaultdict(list)
+    for row in consumer_rows or ():
+        consumers[row["namespace"]].append(row)
+    known_consumers = None if consumer_rows is None else dict(consumers)
+
+    wall_us = to_epoch_us(now)
+    counts = reader.counts_of_namespaces()
+    owners = set(reader.list_lane_owners())
+    no_tasks = dict.fromkeys(State, 0)
+    namespaces = [
+        NamespaceStatus(
+            name, settings.is_paused(wall_us), counts.get(name, no_tasks), name in owners, settings
+        )
+        for name, settings in reader.namespaces().items()
+        if grant.everything or grant.allows(name)
+    ]
+    namespaces.sort(key=lambda entry: (-entry.size, entry.name))
+
+    overdue, has_all_overdue = _find_overdue(reader, namespaces, known_consumers, wall_us)
+    return Workload(now, namespaces, overdue, known_consumers, not is_truncated, has_all_overdue)
+
+
+def _find_overdue(
+    reader: TaskReader, namespaces: Sequence[NamespaceStatus], consumers: Consumers | None, wall_us: int
+) -> tuple[list[OverdueNamespace], bool]:
+    """Return the namespaces with overdue tasks, and whether all such tasks were counted."""
+    due = reader.due_reader()
+    offset_us = reader.clock().offset_us
+    until_us = wall_us - offset_us - OVERDUE_US
+    waiting = [entry for entry in namespaces if entry.tasks[State.SCHEDULED] and not entry.paused]
+
+    if len(waiting) > _MAX_SINGLE_READS:
+        firsts_us = {name.decode(): at_us for name, at_us in due.first_waiting_by_namespace().items()}
+    else:
+        firsts_us = {entry.name: due.find_first_us(entry.name.encode(), until_us) for entry in waiting}
+    firsts_us = {name: at_us for name, at_us in firsts_us.items() if at_us <= until_us}
+
+    # The due-time index omits the tasks that a lane blocks.
+    candidates = [entry for entry in waiting if entry.name in firsts_us or entry.has_lanes]
+    candidates.sort(key=lambda entry: firsts_us.get(entry.name, NEVER))
 
     overdue = []
-    for name in names:
-        limit = _MAX_OVERDUE // len(names)
-        try:
-            tasks = reader.count_due(name, late_us, limit)
-        except StorageError:
-            tasks = 0  # The state is being replaced.
+    has_all = True
+    for rank, entry in enumerate(candidates):
+        tasks, waits, is_counted = 0, Waits(), False
+        if rank < MAX_EXAMINED:
+            if entry.name in firsts_us:
+                limit = _MAX_OVERDUE // min(len(firsts_us), MAX_EXAMINED)
+            else:
+                limit = _MAX_QUEUED // min(len(candidates), MAX_EXAMINED)
+            tasks, waits, is_counted = due.examine_due(entry.name.encode(), until_us, limit)
+        waits = waits.including(firsts_us.get(entry.name, NEVER))
+        has_all = has_all and is_counted
+        if waits.due_us == NEVER:
+            continue
 
-        consumer_count: int | None = None
-        credit = 0
-        if consumers is not None:
-            connected = consumers.get(name, ())
-            consumer_count = len(connected)
-            credit = sum(row["credit"] for row in connected if not row["draining"])
-
-        entry = entries[name]
+        connected = () if consumers is None else consumers.get(entry.name, ())
         overdue.append(
             OverdueNamespace(
-                namespace=name,
-                tasks=max(1, tasks),  # At least the task that was due at `oldest` has been seen.
-                oldest=since[name],
-                consumers=consumer_count,
-                credit=credit,
-                is_counted=tasks < limit,
-                running=entry.tasks[State.LEASED],
+                namespace=entry.name,
+                tasks=max(1, tasks),  # At least the oldest task has been seen.
+                oldest=to_datetime(waits.due_us + offset_us),
+                oldest_ready=None if waits.ready_us == NEVER else to_datetime(waits.ready_us + offset_us),
+                consumers=None if consumers is None else len(connected),
+                credit=sum(row["credit"] for row in connected if not row["draining"]),
+                is_counted=is_counted,
+                used_slots=reader.count_used_slots(entry.name, entry.settings) if rank < MAX_EXAMINED else 0,
                 max_concurrency=entry.settings.max_concurrency,
                 rate_limit=entry.settings.rate_limit,
             )
         )
-    return overdue
+    return overdue, has_all

@@ -34,12 +34,12 @@ from z4sql.server.diagnostics.history import (
     list_changes,
 )
 from z4sql.server.diagnostics.wording import format_count, format_time
+from z4sql.tasks.ordering.waits import OVERDUE_US
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
     from z4sql.model import ConnectedConsumer, Namespace, Task
 
-_LATE_THRESHOLD: Final = timedelta(seconds=1)
 _NEEDS_ACKS_LATE: Final = "Celery repeats a run only with acks_late"
 
 
@@ -115,7 +115,7 @@ def explain_end(case: Situation) -> str:
 def _explain_scheduled(case: Situation) -> str:
     task = case.task
     due = format_time(case.due_at, case.now)
-    is_recently_due = case.now - case.due_at < _LATE_THRESHOLD
+    is_recently_due = case.now - case.due_at < timedelta(microseconds=OVERDUE_US)
     may_be_accepted = case.consumers is None or any(consumer.is_accepting for consumer in case.consumers)
 
     if case.is_paused:
@@ -126,7 +126,7 @@ def _explain_scheduled(case: Situation) -> str:
             f"The task {verb} {due}."
         )
     elif case.due_at > case.now:
-        state = _explain_future(task, due, is_blocked=case.is_unserved or bool(task.blocked_by))
+        state = _explain_future(case, due)
     elif task.blocker_kind == "group" and case.evidence.blocker:
         state = f"The task has been due since {due}, but group {task.group!r} runs its tasks in order."
     elif task.blocked_by:
@@ -140,14 +140,15 @@ def _explain_scheduled(case: Situation) -> str:
     return f"{state} It expires at {format_time(expiry)}." if expiry else state
 
 
-def _explain_future(task: Task, due: str, *, is_blocked: bool) -> str:
+def _explain_future(case: Situation, due: str) -> str:
+    task = case.task
     if sleep := find_sleep(task):
         return f"The task sleeps in step {sleep!r} until {due}."
     if task.events and task.events[-1].kind == "snoozed":
         return f"The task is postponed until {due}."
 
     retries = count_retries(task) if is_celery(task) else 0
-    if not (task.attempts or retries):
+    if not (case.evidence.is_failing or retries):
         return f"The task is not due yet: it will be due at {due}."
 
     text = f"The task will be retried at {due}"
@@ -158,7 +159,7 @@ def _explain_future(task: Task, due: str, *, is_blocked: bool) -> str:
         text += f" as Celery retry {retries}"
     else:
         text += f", after {format_count(task.attempts, 'attempt')}"
-    if is_blocked:
+    if case.is_unserved or task.blocked_by:
         text += ", but only if it can be delivered then"
     return f"{text}."
 
@@ -179,11 +180,12 @@ def _describe_consumers(case: Situation) -> str:
     if all(consumer.draining for consumer in consumers):
         return f"{connected} but draining"
 
-    leased = sum(consumer.leases for consumer in consumers)
+    leases = sum(consumer.leases for consumer in consumers)
+    leased = f"{leases} leased" if leases else "with other tasks"
     if any(consumer.draining for consumer in consumers):
-        return f"{connected} but busy or draining ({leased} leased)"
+        return f"{connected} but busy or draining ({leased})"
     pronoun = "its" if is_single else "their"
-    return f"{connected} but all {pronoun} slots are busy ({leased} leased)"
+    return f"{connected} but all {pronoun} slots are busy ({leased})"
 
 
 def _explain_leased(case: Situation) -> str:

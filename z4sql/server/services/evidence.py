@@ -21,7 +21,7 @@ from z4sql.server.diagnostics.evidence import Evidence, OpenLease, SameCause
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.services.read_tasks import read_task
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.formats.failures import read_failures
+from z4sql.tasks.formats.failures import is_failing, read_failures
 from z4sql.tasks.formats.keys import (
     decode_namespace,
     encode_suffix,
@@ -114,8 +114,13 @@ class EvidenceReader:
             parent=parent,
             key_holder=key_holder,
             is_key_paused=task.blocker_kind == "limit_key" and self._is_key_paused(task),
+            is_failing=task.state == "scheduled" and self._is_failing(task),
             rate_limited_tasks=self._count_rate_limited(task) if task.blocker_kind == "limit_key" else 0,
         )
+
+    def _is_failing(self, task: Task) -> bool:
+        (data,) = self.reader.records_at([_to_key(task.namespace, task)])
+        return data is not None and is_failing(Record(data))
 
     def _count_rate_limited(self, task: Task) -> int:
         """Count the waiting tasks of a blocked task's limit key, or return 0 if its concurrency blocks it."""
@@ -273,7 +278,7 @@ class EvidenceReader:
                 leased = self._read_leased([task.namespace])
                 return _select(task, leased, Extra.LIMIT_KEY, task.limit_key)
             case "namespace" if settings and settings.max_concurrency:
-                is_full = settings.max_concurrency <= self.reader.counts(task.namespace)[State.LEASED]
+                is_full = settings.max_concurrency <= self.reader.count_used_slots(task.namespace, settings)
                 return self._read_leased([task.namespace]) if is_full else []
         return []
 

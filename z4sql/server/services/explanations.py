@@ -64,8 +64,7 @@ class Explainer:
         rows = []
         for (namespace, task_id), (task, explanation) in zip(ordered, explained, strict=True):
             shared = {"namespace": namespace, "task_id": task_id, "state": task.state if task else None}
-            lines, remedy = explanation
-            texts = [text for text in (*lines, remedy) if text]
+            texts = [text for text in (*explanation.lines, explanation.remedy) if text]
             for number, text in enumerate(texts, start=1):
                 rows.append({**shared, "line": number, "explanation": text})
 

@@ -39,6 +39,8 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import validate_name
 from z4sql.tasks.formats.results import raise_rejection
 from z4sql.tasks.ordering.lanes import group_lane, limit_key_lane
+from z4sql.tasks.ordering.limits import UNLIMITED
+from z4sql.tasks.ordering.waits import NEVER
 from z4sql.tasks.tables.archives import position_us
 from z4sql.tasks.tables.namespaces import NamespaceSettings, SettingsChange
 from z4sql.tasks.transitions.configuration import settings_outcome
@@ -81,12 +83,21 @@ class Namespaces:
         )
 
         message = self._message(name, settings)
-        message.due_tasks = await self._count_due(name, time.monotonic() + MAX_WAIT_S)
+        await self._fill_due(message, time.monotonic() + MAX_WAIT_S)
         return message
 
-    async def _count_due(self, name: str, deadline_s: float) -> int:
-        monotonic_us = self._clock.wall_us() - self._state.offset_us()
-        return await self._due_counter.count(name, monotonic_us, deadline_s)
+    async def _fill_due(self, message: pb.Namespace, deadline_s: float) -> None:
+        """Set the number of a namespace's due tasks, and the due time of the oldest one."""
+        offset_us = self._state.offset_us()
+        monotonic_us = self._clock.wall_us() - offset_us
+        message.due_tasks, waits = await self._due_counter.count(message.id, monotonic_us, deadline_s)
+        if not message.due_tasks:
+            return
+
+        due = require_open(self._state.reader()).due_reader()
+        waits = waits.including(due.find_first_us(message.id.encode(), monotonic_us))
+        if waits.due_us != NEVER:
+            set_timestamp(message.due_since, waits.due_us + offset_us)
 
     def _settings(self, name: str) -> NamespaceSettings:
         """Return the settings of namespace `name` from the local replica.
@@ -118,7 +129,9 @@ class Namespaces:
         else:
             settings = await self._set(name, change, context, request.request_id, targets=[])
 
-        return self._message(name, settings)
+        message = self._message(name, settings)
+        await self._fill_due(message, deadline_s=0.0)
+        return message
 
     async def _set(
         self, name: str, change: SettingsChange, context: Context, request_id: str, targets: Sequence[str]
@@ -197,12 +210,7 @@ class Namespaces:
         group = reader.lane(namespace, group_lane(limit_key))
         settings = reader.settings(namespace) or NamespaceSettings()
 
-        # The key's own limits override the namespace's defaults. A concurrency limit of 0 is a real limit.
-        rate_limit = lane.rate_limit or settings.rate_limit_per_key
-        max_concurrency = lane.max_concurrency
-        if max_concurrency is None:
-            max_concurrency = settings.max_concurrency_per_key
-
+        limits = lane.limits(settings)
         own_limits = {
             "max_concurrency": lane.max_concurrency,
             "rate_limit": lane.rate_limit or None,
@@ -211,9 +219,9 @@ class Namespaces:
         return pb.Limit(
             namespace=namespace,
             limit_key=limit_key,
-            max_concurrency=max_concurrency,
-            rate_limit=rate_limit,
-            rate_limit_text=format_rate(rate_limit),
+            max_concurrency=None if limits.max_concurrency == UNLIMITED else limits.max_concurrency,
+            rate_limit=limits.rate_limit,
+            rate_limit_text=format_rate(limits.rate_limit),
             burst=lane.burst or settings.burst_per_key,
             running=lane.running,
             waiting=lane.waiting,
@@ -238,7 +246,7 @@ class Namespaces:
         # All namespaces of the page share one deadline for counting.
         deadline_s = time.monotonic() + MAX_WAIT_S
         async for message in TimeSliced(namespaces):
-            message.due_tasks = await self._count_due(message.id, deadline_s)
+            await self._fill_due(message, deadline_s)
 
         grant = context.admitted.grant if isinstance(context, AuthorizedContext) else EVERYTHING
         return pb.ListNamespacesResponse(
@@ -251,10 +259,6 @@ class Namespaces:
         message = namespace_message(name, settings, reader.clock())
         for state, count in reader.counts(name).items():
             message.tasks[state.name.lower()] = count
-
-        due_since_us = reader.due_since_us(name, self._clock.wall_us())
-        if due_since_us is not None:
-            set_timestamp(message.due_since, due_since_us)
 
         archive = reader.archive(name)
         if archive is not None:

@@ -29,7 +29,7 @@ class View(ViewDefinition):
     Attributes:
         window_hours: The maximum time since a finished task's ``finished_at``, or 0 for no maximum.
         states: The task states that a view by state includes.
-        failed: Whether to include only tasks that have had at least one attempt.
+        failed: Whether to include only the tasks whose ``is_failing`` is true.
     """
 
     window_hours: int = 0
@@ -64,7 +64,7 @@ class View(ViewDefinition):
         comparison = f"in ({names})" if len(self.names) > 1 else f"= {names}"
         has_state = f"({table}.`state` {comparison})"
         if self.failed:
-            return f"{select} where ({has_state} and ({table}.`attempts` > 0))"
+            return f"{select} where ({has_state} and ({table}.`is_failing` = 1))"
         return f"{select} where {has_state}"
 
 

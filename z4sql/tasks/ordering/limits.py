@@ -26,11 +26,13 @@ class Limits(NamedTuple):
         interval_us: The time between two task starts, or 0 if there is no rate limit.
         burst: The number of tasks that may start together. The rate limit is a token bucket of this size,
             implemented with the generic cell rate algorithm, which stores only the time of the next start.
+        rate_limit: The rate as the user has set it, in tasks per second.
     """
 
     max_concurrency: int = UNLIMITED
     interval_us: int = 0
     burst: int = 1
+    rate_limit: float | None = None
 
     @classmethod
     @lru_cache(maxsize=1_024)
@@ -42,7 +44,7 @@ class Limits(NamedTuple):
         if max_concurrency is None:
             max_concurrency = UNLIMITED
         interval_us = round(_SECOND_US / rate_limit) if rate_limit else 0
-        return cls(max_concurrency, interval_us, burst or 1)
+        return cls(max_concurrency, interval_us, burst or 1, rate_limit or None)
 
     @classmethod
     def of_namespace(cls, settings: NamespaceSettings) -> Limits:

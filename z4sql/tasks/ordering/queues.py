@@ -11,7 +11,6 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftcore import Store
-from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.keys import (
     TAIL_BYTES,
     TIME_BYTES,
@@ -238,10 +237,3 @@ class Queue:
 def split_index_entry(key: bytes) -> tuple[bytes, int]:
     """Return the one-byte index prefix and the due time that a key of the due-time index contains."""
     return kind_of(key), decode_time(encoded_time_of(key))
-
-
-def is_waiting_task_due(value: bytes, now: ClusterMoment) -> bool:
-    """Return True if the queue entry of a waiting task shows that the task is due."""
-    _, by_clock, at_us, _ = WAITING_VALUE.unpack(value)
-    on_task_clock_us = now.wall_us if by_clock else now.monotonic_us
-    return bool(at_us <= on_task_clock_us)

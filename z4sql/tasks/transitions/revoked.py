@@ -11,6 +11,17 @@ from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.lease_batches import LeaseBatchTable
 
 
+def read_revoked(store: Store) -> dict[int, pb.RevokedLease]:
+    """Return the stored revoked leases by token."""
+    rows = store.scan(REVOKED, prefix_end(REVOKED))
+    return {int.from_bytes(strip_kind(key)): pb.RevokedLease.FromString(value) for key, value in rows}
+
+
+def count_revoked(leases: dict[int, pb.RevokedLease]) -> Counter[bytes]:
+    """Count `leases` by the key prefix of their namespace."""
+    return Counter(namespace_of_task(lease.task_key) for lease in leases.values())
+
+
 class RevokedLeases:
     """The leases of tasks that were canceled, deleted or timed out while they were running.
 
@@ -32,11 +43,8 @@ class RevokedLeases:
 
     def open(self, store: Store) -> None:
         """Load the revoked leases from ``store``."""
-        self.leases = {}
-        for key, value in store.scan(REVOKED, prefix_end(REVOKED)):
-            token = int.from_bytes(strip_kind(key))
-            self.leases[token] = pb.RevokedLease.FromString(value)
-        self.counts = Counter(namespace_of_task(lease.task_key) for lease in self.leases.values())
+        self.leases = read_revoked(store)
+        self.counts = count_revoked(self.leases)
 
         # After a failed write, some of the new revocations have not happened.
         self._new &= self.leases.keys()

@@ -12,6 +12,7 @@ from z4sql.server.delivery.queues.collection import DueQueues
 from z4sql.tasks.formats.keys import level_prefix, namespace_prefix
 from z4sql.tasks.formats.record import STATE_NAMES
 from z4sql.tasks.ordering.lanes import LEVELS
+from z4sql.tasks.ordering.waits import OVERDUE_US, Waits
 from z4sql.tasks.tables.namespaces import NamespaceSettings
 
 _METRICS_INTERVAL_S: Final = 2.0
@@ -37,7 +38,7 @@ class MetricsPass:
         self._loop = asyncio.get_running_loop()
         self._due_counter = DueCounter(context.state, context.due)
         self.overdue_us: dict[str, int] = {}
-        """The age of each namespace's oldest due task at the last pass. It is 0 during a pause."""
+        """The age of the oldest due task that no lane blocks, for each namespace that is not paused."""
 
     async def run(self) -> None:
         """Repeat the metrics pass until canceled."""
@@ -85,34 +86,41 @@ class MetricsPass:
         return worked_s
 
     def _report_namespace(self, name: str, settings: NamespaceSettings) -> None:
-        """Report a namespace's task counts and the age of its oldest due task to the metrics observer.
-
-        The age is reported as 0 while the namespace is paused.
-        """
+        """Report a namespace's task counts and the age of its oldest due task to the metrics observer."""
         context = self._context
         monotonic_us = context.builder.stamp_us()
         ns_prefix = namespace_prefix(name.encode())
 
-        # The low watermarks of the levels above 0 advance even during a pause.
-        first_due_times_us: list[int] = []
         if context.due.has_levels(ns_prefix, LEVELS):
             for level in range(1, LEVELS):
-                due_us = context.due.advance_low_watermark(level_prefix(ns_prefix, level), monotonic_us)
-                if due_us is not None:
-                    first_due_times_us.append(due_us)
+                context.due.advance_low_watermark(level_prefix(ns_prefix, level), monotonic_us)
 
+        start = self._retention.get_scan_start(name)
+        due_tasks, waits = self._due_counter.estimate(name, monotonic_us, start)
         age_us = 0
-        if not settings.is_paused(context.to_wall_us(monotonic_us)):
-            first = context.due.due(
-                name.encode(), after=self._retention.get_scan_start(name), until_us=monotonic_us, limit=1
-            )
-            first_due_times_us += [due.due_us for due in first]
-            age_us = monotonic_us - min(first_due_times_us, default=monotonic_us)
-        self.overdue_us[name] = age_us
+        if settings.is_paused(context.to_wall_us(monotonic_us)):
+            self.overdue_us.pop(name, None)
+        elif not due_tasks:
+            self.overdue_us[name] = 0
+        else:
+            waits = waits.including(context.due.find_first_us(name.encode(), monotonic_us, start))
+            self.overdue_us[name] = max(monotonic_us - waits.ready_us, 0)
+            age_us = self._measure_age_us(name, settings, waits, monotonic_us)
 
         counts = {STATE_NAMES[state]: tasks for state, tasks in context.reader.counts(name).items()}
         if counts["leased"]:
             self._pacer.on_leased_task_found()
 
-        due_tasks = self._due_counter.estimate(name, monotonic_us, self._retention.get_scan_start(name))
         context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)
+
+    def _measure_age_us(self, name: str, settings: NamespaceSettings, waits: Waits, monotonic_us: int) -> int:
+        """Return the value of the age metric. It omits the expected waits, which must not page anyone."""
+        if settings.max_concurrency == 0:
+            return 0
+
+        if settings.rate_limit:
+            lane = self._context.reader.lane(name)
+            next_start_us = lane.starts_from_us(0, lane.limits(settings), monotonic_us)
+            if next_start_us > monotonic_us - OVERDUE_US:
+                return 0
+        return max(monotonic_us - min(waits.ready_us, waits.limited_us), 0)

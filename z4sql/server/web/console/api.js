@@ -330,4 +330,4 @@ export const TASK_COLUMNS = `tasks.*,
   lease_owner, lease_until, last_attempt_at, request_id, expire_at, lateness_ms, lease_token, priority, group_name,
   limit_key, result, progress, batch, after_batch, traceback, batch_result, scope, error_fingerprint, failures,
   last_step, steps, schedule, created_by, producer_host, producer_process, producer_release, worker_name,
-  worker_release, error_kind`;
+  worker_release, error_kind, is_failing, first_lateness_ms`;

@@ -93,19 +93,19 @@ const BAR_STYLES = [
 const createBars = (length) => Array.from({ length }, () => ({ done: 0, due: 0, failing: 0, dead: 0 }));
 const barTotal = (bar) => bar.done + bar.due + bar.failing + bar.dead;
 
-// Aggregate rows of (slot, state, tried, n) into bars of `step_s` seconds. Each slot is `slot_s` seconds wide.
+// Aggregate rows of (slot, state, is_failing, n) into bars of `step_s` seconds. Each slot is `slot_s` seconds wide.
 export const barsFromRows = (results, from, to, step_s, slot_s = step_s) => {
   const first = Math.floor(from / 1000 / step_s);
   const last = Math.ceil(to / 1000 / step_s);
   const bars = createBars(Math.max(1, last - first));
 
-  for (const { slot, state, tried, n } of results) {
+  for (const { slot, state, is_failing, n } of results) {
     const bar = bars[Math.floor((slot * slot_s) / step_s) - first];
     if (!bar) continue;
 
     if (state === "done") bar.done += n;
     else if (state === "dead" || state === "expired") bar.dead += n;
-    else if (state === "scheduled" && Number(tried)) bar.failing += n;
+    else if (state === "scheduled" && Number(is_failing)) bar.failing += n;
     else if (state !== "canceled") bar.due += n;
   }
 

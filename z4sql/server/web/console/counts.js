@@ -86,8 +86,8 @@ export async function fetchCounts(selection, options) {
 // Load the chart for a result of `fetchCounts` that has `charted`.
 export async function fetchChart({ charted, from, to }, options) {
   const step_s = chooseStep_s(from, to, MAX_BARS);
-  const columns = `UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n`;
-  const rows = await charted.select(columns, "GROUP BY slot, state, tried", options);
+  const columns = `UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, is_failing, COUNT(*) AS n`;
+  const rows = await charted.select(columns, "GROUP BY slot, state, is_failing", options);
   const chart = barsFromRows(rows, from, to, step_s);
   const uncharted = rows.filter(({ slot }) => slot * step_s * 1000 >= chart.to).reduce((sum, { n }) => sum + n, 0);
   return { charted, chart, uncharted, step_s };

@@ -74,16 +74,22 @@ function selectGroup(selection, fingerprint) {
   };
 }
 
+// A group is named after its most frequent message, as in the alerts.
+const commonMessage = (message, group, count) =>
+  `FIRST_VALUE(${message}) OVER (PARTITION BY ${group} ORDER BY ${count} DESC, ${message})`;
+
 // The inner query merges similar failures, so that the expensive string functions run on few rows.
 async function fetchGroups(selection, fingerprints) {
   const groups = await queryFailures(
     `WITH similar AS (
   SELECT fingerprint, task_name, state, worker, last_worker, COUNT(*) AS n,
-    MIN(error COLLATE utf8mb4_0900_bin) AS error, MAX(error COLLATE utf8mb4_0900_bin) AS other_error,
+    COALESCE(error, '') COLLATE utf8mb4_0900_bin AS message,
     SUM(occurrences) AS occurrences, MIN(first_at) AS first_at, MAX(last_at) AS last_at
   ${fromFailures(selection, fingerprints)}
-  GROUP BY fingerprint, task_name, state, worker, last_worker)
-SELECT fingerprint, MIN(error) AS error, MAX(other_error) AS other_error, SUM(n) AS tasks, SUM(occurrences) AS occurrences,
+  GROUP BY fingerprint, message, task_name, state, worker, last_worker),
+counted AS (SELECT *, SUM(n) OVER (PARTITION BY fingerprint, message) AS message_tasks FROM similar),
+ranked AS (SELECT *, ${commonMessage("message", "fingerprint", "message_tasks")} AS example FROM counted)
+SELECT fingerprint, MIN(example) AS error, MAX(message <> example) AS has_others, SUM(n) AS tasks, SUM(occurrences) AS occurrences,
   SUM(n * (state IN ('scheduled', 'leased'))) AS retrying, SUM(n * (state = 'done')) AS done,
   MIN(first_at) AS first_at, MAX(last_at) AS last_at, ${listDistinct("task_name")} AS names,
   ${listDistinct(hostOf("worker"))} AS first_hosts,
@@ -91,24 +97,25 @@ SELECT fingerprint, MIN(error) AS error, MAX(other_error) AS other_error, SUM(n)
   ${listDistinct(releaseOf("worker"))} AS first_releases,
   ${listDistinct(releaseOf("last_worker"))} AS last_releases,
   COUNT(*) OVER () AS row_count
-FROM similar GROUP BY fingerprint ORDER BY tasks DESC, fingerprint LIMIT ${MAX_GROUPS}`,
+FROM ranked GROUP BY fingerprint ORDER BY tasks DESC, fingerprint LIMIT ${MAX_GROUPS}`,
   );
   if (!groups.length) return groups;
 
   const deaths = await narrowStates(selection, ["dead"]).select(
-    `error_fingerprint AS fingerprint, COUNT(*) AS n, MIN(${LAST_ERROR}) AS error, MAX(${LAST_ERROR}) AS other_error`,
-    `AND ${selection.inStates} AND error_fingerprint IN (${groups.map(({ fingerprint }) => literal(fingerprint)).join(", ")}) GROUP BY fingerprint`,
+    `DISTINCT error_fingerprint AS fingerprint, SUM(COUNT(*)) OVER (PARTITION BY error_fingerprint) AS n,
+  COUNT(*) OVER (PARTITION BY error_fingerprint) > 1 AS has_others,
+  ${commonMessage(`MIN(${LAST_ERROR})`, "error_fingerprint", "COUNT(*)")} AS error`,
+    `AND ${selection.inStates} AND error_fingerprint IN (${groups.map(({ fingerprint }) => literal(fingerprint)).join(", ")}) GROUP BY error_fingerprint, ${LAST_ERROR}`,
     SUMMARY_OPTIONS,
   );
 
   // A group is labeled with the message of a task that "Redrive all" would change.
   for (const group of groups) {
-    const dead = deaths.find(({ fingerprint }) => fingerprint === group.fingerprint);
-    const messages = [group, dead].filter(Boolean).flatMap(({ error, other_error }) => [error, other_error]);
+    const dead = deaths.find(({ fingerprint }) => fingerprint === group.fingerprint) ?? { ...group, n: 0 };
     Object.assign(group, {
-      dead: dead?.n ?? 0,
-      error: (dead ?? group).error,
-      hasSeveralMessages: new Set(messages.map((message) => message ?? "")).size > 1,
+      dead: Number(dead.n),
+      error: dead.error,
+      hasSeveralMessages: Boolean(group.has_others || dead.has_others || dead.error !== group.error),
     });
   }
   return groups;
@@ -125,7 +132,7 @@ async function fetchTrends(selection, groups, maxBars) {
 
   const fingerprints = groups.map(({ fingerprint }) => fingerprint);
   const rows = await queryFailures(
-    `SELECT fingerprint, UNIX_TIMESTAMP(first_at) DIV ${step_s} AS slot, state, 1 AS tried, COUNT(*) AS n ${fromFailures(selection, fingerprints)} GROUP BY fingerprint, slot, state`,
+    `SELECT fingerprint, UNIX_TIMESTAMP(first_at) DIV ${step_s} AS slot, state, 1 AS is_failing, COUNT(*) AS n ${fromFailures(selection, fingerprints)} GROUP BY fingerprint, slot, state`,
   );
 
   const byGroup = Map.groupBy(rows, ({ fingerprint }) => fingerprint);

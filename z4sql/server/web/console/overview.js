@@ -31,7 +31,6 @@ import {
   localizeTimestamps,
 } from "./times.js";
 
-const OVERDUE_MS = 60_000;
 const MAX_ALERTS = 5;
 const MAX_ERRORS = 8;
 const MAX_PAUSED = 8;
@@ -192,7 +191,7 @@ function statisticsPanel(data, points, at) {
       "Overdue",
       [countLink(data.overdue, new TaskSelection({ state: "overdue", unpaused: "1" })), !data.overdue_is_exact && "+"],
       data.overdue ? `oldest by ${formatDuration(oldest_ms)}, in ${data.oldest_due.namespace}` : "no backlog",
-      data.overdue > 0 && oldest_ms > OVERDUE_MS,
+      data.badges[data.oldest_due?.namespace] === "late",
     ),
     statistic(
       "Running (leased)",
@@ -264,7 +263,7 @@ function namespacesPanel(data, at, from, to) {
       ),
       Object.keys(item.bars).length ? sparkline(barsFromSlots(item.bars, from, to, step_s, sparkSteps)) : "",
       ...["scheduled", "leased", "dead"].map(inState),
-      late ? h("span", { class: late > OVERDUE_MS && "bad" }, formatDuration(late)) : "–",
+      late ? h("span", { class: item.alert_kind === "late" && "bad" }, formatDuration(late)) : "–",
       item.workers === null ? muted("unknown") : countCell(item.workers),
     ];
   };
@@ -339,7 +338,7 @@ export async function overviewView(_route, context) {
         "div",
         { class: "columns wide-left" },
         histogramPanel(data, from, to),
-        panel("Lateness", "from due time to delivery", latenessChart(data, points, from, at)),
+        panel("Lateness", "from due time to first delivery", latenessChart(data, points, from, at)),
       ),
       h("div", { class: "columns wide-left" }, namespacesPanel(data, at, from, to), errorsPanel(data, at)),
     ],

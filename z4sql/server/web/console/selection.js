@@ -10,7 +10,7 @@ import { formatZoned, parseTimeInput, toSqlTimestamp } from "./times.js";
 export const STATES = {
   scheduled: "state = 'scheduled'",
   overdue: "state = 'scheduled' AND next_attempt_at < NOW(6) - INTERVAL 1 SECOND",
-  failing: "state = 'scheduled' AND attempts > 0",
+  failing: "is_failing = 1",
   leased: "state = 'leased'",
   done: "state = 'done'",
   dead: "state = 'dead'",

@@ -119,7 +119,7 @@ const PLACED_FIELDS = [
   ...["deliverAt", "createdAt", "expireAt", "finishedAt", "lastRetry", "nextAttemptAt", "leaseOwner", "leaseUntil"],
   ...["lastError", "traceback", "blockedBy", "result", "resultText", "progress", "lastAttemptAt", "latenessMs"],
   ...["errorFingerprint", "failures", "lastStep", "steps", "taskName", "arguments", "blockerKind", "errorKind"],
-  ...["afterBatchSize", ...Object.keys(ORIGIN_LABELS)],
+  ...["afterBatchSize", "isFailing", "firstLatenessMs", ...Object.keys(ORIGIN_LABELS)],
 ];
 const SEARCHABLE_FIELDS = ["group", "limitKey", "uniqueKey", "batch", "afterBatch"];
 
@@ -278,10 +278,10 @@ function stepsPanel({ steps, state, lastError, lastAttemptAt, lastRetry }) {
 
 const ICON_BY_STATE = { leased: "leased", done: "done", dead: "dead", expired: "expired", canceled: "canceled" };
 
-function chooseIcon(task, due, now) {
+function chooseIcon(task, { is_failing }, due, now) {
   if (ICON_BY_STATE[task.state]) return ICON_BY_STATE[task.state];
   if (due < now - LATE_MS) return "late";
-  return task.attempts ? "failing" : "scheduled";
+  return is_failing ? "failing" : "scheduled";
 }
 
 // Show the dialog for editing metadata and a text payload. `save` receives the update and the task that it is based on.
@@ -753,7 +753,7 @@ export async function taskView({ names: [namespace, id] }, { hasRole, runAction,
       h(
         "section",
         { class: "panel explanation" },
-        stateIcon(chooseIcon(task, due, now)),
+        stateIcon(chooseIcon(task, explanation, due, now)),
         h(
           "div",
           {},

@@ -6,13 +6,13 @@ import { formatDuration, formatRelative, formatTime, parseTimestamp, plural, zon
 
 // The columns that `taskTable` needs.
 export const TASK_COLUMNS =
-  "namespace, id, task_name, arguments, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, lateness_ms, duration_ms, group_name, limit_key, after_batch, progress, last_step";
+  "namespace, id, task_name, arguments, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, is_failing, first_lateness_ms, duration_ms, group_name, limit_key, after_batch, progress, last_step";
 
 // The metadata keys that z4's own libraries set. They do not help to distinguish the tasks in a list.
 // Examples are task_id, parent_namespace, traceparent and every key that starts with z4_.
 const AUTOMATIC_KEYS = /^(task|task_id|(root|parent|group)_(id|namespace)|retries|priority|trace(parent|state)|z4_.*)$/;
 
-const displayState = ({ state: name, attempts }) => (name === "scheduled" && attempts > 0 ? "failing" : name);
+const displayState = ({ state, is_failing }) => (is_failing ? "failing" : state);
 
 function describeLastEvent(task) {
   const now = Date.now();
@@ -38,7 +38,8 @@ function describeLastEvent(task) {
       if (task.last_step) return `finished after the step ${task.last_step}`;
       const runTime = formatDuration(task.duration_ms ?? 0);
       if (task.attempts > 1) return `ran for ${runTime}, in attempt ${task.attempts}`;
-      return `ran for ${runTime}, started ${formatDuration(task.lateness_ms ?? 0)} after it was due`;
+      if (task.first_lateness_ms === null) return `ran for ${runTime}`;
+      return `ran for ${runTime}, delivered ${formatDuration(task.first_lateness_ms)} after it was due`;
     }
     default: {
       const late = formatDuration(now - next);

@@ -17,11 +17,11 @@ export function fetchSubscriptions(name) {
   return queryRows(sql, [], { max_rows: 10_000 }).catch((error) => error);
 }
 
-// Render why a worker receives no further tasks, or nothing if it can receive them.
+// Render whether a worker can receive further tasks.
 function status(subscriptions) {
   if (subscriptions.every(({ draining }) => draining)) return muted("draining");
   if (subscriptions.every(({ credit }) => credit < 1)) return h("span", { class: "warn" }, "full");
-  return "";
+  return "ready";
 }
 
 // Render one row for each worker's name. `subscriptions` is the result of `fetchSubscriptions` for `selection`.

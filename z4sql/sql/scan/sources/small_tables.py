@@ -126,7 +126,6 @@ def read_lanes(request: TableRequest) -> tuple[pa.Table, bool]:
             continue
 
         lane.read_latest(request.store)
-        rate = None if lane.is_group else lane.rate_limit or namespace_settings.rate_limit_per_key
         limits = lane.limits(namespace_settings)
 
         # A burst lets a task start earlier than the steady rate would.
@@ -141,10 +140,10 @@ def read_lanes(request: TableRequest) -> tuple[pa.Table, bool]:
                 "running": lane.running,
                 "waiting": lane.waiting,
                 "max_concurrency": None if limits.max_concurrency == UNLIMITED else limits.max_concurrency,
-                "rate_limit": rate,
+                "rate_limit": limits.rate_limit,
                 "next_start_at": next_start_us if is_throttled else None,
                 "burst": limits.burst if limits.burst > 1 else None,
-                "rate_limit_text": format_rate(rate) or None,
+                "rate_limit_text": format_rate(limits.rate_limit) or None,
             }
         )
 

@@ -519,7 +519,7 @@ def test_produce_creates_tasks_and_reports_invalid_lines(cluster: TestCluster, c
     ]
     producing = process(cluster, "-ns", "produced", "produce", "-", stdin=subprocess.PIPE)
     out, err = producing.communicate("\n".join(lines), timeout=HANG_TIMEOUT_S)
-    assert (producing.returncode, out) == (1, "1503 tasks created, 4 failed\n")
+    assert (producing.returncode, out) == (1, "1,503 tasks created, 4 failed\n")
     failed = {line.split(": ", 2)[1]: line.split(": ", 2)[2] for line in err.splitlines()}
     assert sorted(failed) == ["line 3", "line 6", "line 7", "line 8"]
     assert (

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from z4sql.cli.base.errors import INTERRUPTED, USAGE, CommandError
-from z4sql.cli.base.output import confirm, format_count
+from z4sql.cli.base.output import confirm
 from z4sql.cli.cluster.backup import get_input_path
+from z4sql.times import format_count
 
 if TYPE_CHECKING:
     from z4sql.server.backup.directories import DataDirectories

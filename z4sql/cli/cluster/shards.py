@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from z4sql.cli.base.connection import call_admin
 from z4sql.cli.base.errors import NOT_FOUND, UNAVAILABLE, USAGE, CommandError
-from z4sql.cli.base.output import confirm, format_count, print_json, print_table
+from z4sql.cli.base.output import confirm, print_json, print_table
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
@@ -21,6 +21,7 @@ from z4sql.cli.base.parser import (
 )
 from z4sql.cli.cluster.placement import fetch_plan, submit_placement_change
 from z4sql.proto.rpcs import Rpc
+from z4sql.times import format_count
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

@@ -18,12 +18,11 @@ from typing import TYPE_CHECKING, Final, cast
 
 from z4sql.cli.base.connection import order_endpoints, read_access
 from z4sql.cli.base.errors import FAILED, OK, USAGE, CommandError, choose_exit_code
-from z4sql.cli.base.output import format_count
 from z4sql.cli.base.parser import parse_duration_argument
 from z4sql.cli.base.terminal import escaped_output
 from z4sql.client.access import change_reason
 from z4sql.client.errors import NotFound, Z4Error
-from z4sql.times import format_duration
+from z4sql.times import format_count, format_duration
 from z4sql.urls import Redactor, strip_credentials
 
 if TYPE_CHECKING:

@@ -13,7 +13,6 @@ from z4sql.cli.base.errors import INTERRUPTED, OK, report, report_error
 from z4sql.cli.base.output import (
     confirm,
     describe_change,
-    format_count,
     preview_arguments,
     print_json,
     print_table,
@@ -28,7 +27,7 @@ from z4sql.client.connections.connection import BulkCall
 from z4sql.client.connections.http_connection import run_blocking
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import CHANGEABLE_STATES, BulkChange, TaskState
-from z4sql.times import describe_time
+from z4sql.times import describe_time, format_count
 
 _SAMPLE_SIZE: Final = 5
 _PART_TIMEOUT_S: Final = 60.0

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from z4sql.cli.base.connection import create_async_client, order_endpoints
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, PRECONDITION, report, report_error
-from z4sql.cli.base.output import format_count, print_json
+from z4sql.cli.base.output import print_json
 from z4sql.cli.base.parser import is_task_id
 from z4sql.cli.base.progress import Progress, track_progress
 from z4sql.cli.tasks.task_lines import check_field_names, parse_fields, parse_metadata, parse_payload
@@ -25,6 +25,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import CHANGEABLE_STATES, SEALED_SUFFIX
 from z4sql.proto.rpcs import Rpc
 from z4sql.task_json import task_json
+from z4sql.times import format_count
 
 _MAX_IN_FLIGHT: Final = 128
 _TIMEOUT_S: Final = 30.0

@@ -10,8 +10,8 @@ from z4sql.model import read_unstored_reason
 from z4sql.proto.failures import CELERY_STARTED, ErrorKind, ReasonKind, find_last_call
 from z4sql.server.diagnostics.evidence import OpenLease, SameCause
 from z4sql.server.diagnostics.frameworks import find_time_limit, is_celery
-from z4sql.server.diagnostics.wording import format_count, format_time, to_line
-from z4sql.times import format_duration
+from z4sql.server.diagnostics.wording import format_time, to_line
+from z4sql.times import format_count, format_duration
 
 if TYPE_CHECKING:
     from z4sql.model import Failure, Task, TaskEvent

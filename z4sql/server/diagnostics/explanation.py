@@ -30,7 +30,8 @@ from z4sql.server.diagnostics.history import (
 )
 from z4sql.server.diagnostics.related import explain_blocker, explain_occupant, explain_origin, name_task
 from z4sql.server.diagnostics.states import Situation, explain_end, explain_state
-from z4sql.server.diagnostics.wording import format_count, format_time, to_line
+from z4sql.server.diagnostics.wording import format_time, to_line
+from z4sql.times import format_count
 
 MAX_LINES: Final = 7
 _INTERRUPTED: Final = "An attempt was interrupted, so its work may already have had its effect. "

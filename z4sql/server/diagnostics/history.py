@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind, classify
 from z4sql.server.diagnostics.attempts import describe_snooze, find_latest_event, is_sleep
-from z4sql.server.diagnostics.wording import format_count, format_time, to_line
+from z4sql.server.diagnostics.wording import format_time, to_line
 from z4sql.tasks.formats.events import MAX_EVENTS
 from z4sql.tasks.formats.keys import parse_id
-from z4sql.times import format_duration, to_datetime
+from z4sql.times import format_count, format_duration, to_datetime
 
 if TYPE_CHECKING:
     from z4sql.model import Namespace, Task, TaskEvent

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 from z4sql.access.users import Grant
 from z4sql.server.diagnostics.alerts import Alert
-from z4sql.server.diagnostics.wording import format_count, format_time
+from z4sql.server.diagnostics.wording import format_time
+from z4sql.times import format_count
 
 if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb

@@ -33,9 +33,9 @@ from z4sql.server.diagnostics.history import (
     is_superseded,
     list_changes,
 )
-from z4sql.server.diagnostics.wording import format_count, format_time
+from z4sql.server.diagnostics.wording import format_time
 from z4sql.tasks.ordering.waits import OVERDUE_US
-from z4sql.times import format_duration
+from z4sql.times import format_count, format_duration
 
 if TYPE_CHECKING:
     from z4sql.model import ConnectedConsumer, Namespace, Task

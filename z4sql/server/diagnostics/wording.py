@@ -1,4 +1,4 @@
-"""Formats the counts and times in explanations and alerts."""
+"""Formats the times and lines in explanations and alerts."""
 
 import re
 from datetime import datetime
@@ -7,11 +7,6 @@ from typing import Final
 from z4sql.times import format_relative, format_timestamp
 
 _BREAKS: Final = re.compile(r"[\s\0-\x1f\x7f-\x9f\ud800-\udfff]+")
-
-
-def format_count(count: int, noun: str) -> str:
-    """Return a phrase such as ``1 task`` or ``2,000 tasks``."""
-    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def format_time(at: datetime | None, now: datetime | None = None) -> str:

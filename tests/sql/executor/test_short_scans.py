@@ -4,8 +4,11 @@ import threading
 from contextlib import closing
 from dataclasses import replace
 from datetime import timedelta, timezone
+from operator import length_hint
+from types import SimpleNamespace
 from typing import NamedTuple
 
+import pyarrow as pa
 import pytest
 
 from tests.mysql.local_engine import LocalEngine
@@ -19,7 +22,9 @@ from z4sql.mysql.lowering.functions.python_code import PythonCode
 from z4sql.mysql.parser.grammar import parse
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.executor.executor import QueryService
-from z4sql.sql.executor.scanned_relations import ShortRelation
+from z4sql.sql.executor.scanned_relations import ShortRelation, ShortScan
+from z4sql.sql.planner.requests import AccessPath, ScanRequest
+from z4sql.sql.scan.limits import QueryLimits
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.reading.search import Lookup
 
@@ -170,15 +175,31 @@ async def test_retained_plan_keeps_no_rows(world, form):
     assert world.engine.measure_bytes() == empty_bytes
 
 
-async def test_search_with_a_limit_reads_no_further_than_its_rows_when_it_scans(world):
-    sql = "SELECT id FROM all_tasks WHERE namespace = 'mail' AND keywords LIKE '%ada0%' LIMIT 1"
-    search = (
-        "SELECT id FROM search WHERE value LIKE 'ada0%' AND namespace = 'mail' ORDER BY deliver_at LIMIT 1"
-    )
-    for text in (sql, search):
-        result = await world.service.run(parse(text), text, CONTEXT)
-        assert [batch.num_rows async for batch in result.batches] == [1]
-        assert result.scanned_rows() < 1_000
+@pytest.mark.parametrize(
+    ("short_scan", "path", "read_count", "is_short"),
+    [
+        (ShortScan(None, has_limit=False), AccessPath.STORE_SCAN, 5, True),
+        (ShortScan(None, has_limit=True), AccessPath.SEARCH_INDEX, 5, True),
+        (ShortScan(None, has_limit=True), AccessPath.STORE_SCAN, 1, False),
+        (ShortScan(2, has_limit=True), AccessPath.STORE_SCAN, 2, True),
+    ],
+)
+def test_range_is_not_read_beyond_what_a_limit_may_need(short_scan, path, read_count, is_short):
+    batches = [pa.record_batch({"n": [number]}) for number in range(5)]
+    unread = iter(batches)
+    source = SimpleNamespace(schema=lambda _: batches[0].schema, scan=lambda _: unread)
+    limits = QueryLimits()
+    limits.used_paths.add(path)
+    relation = ShortRelation(source, ScanRequest((), ("n",)), short_scan, limits, owner=None)
+
+    table = relation.read_if_short()
+
+    assert length_hint(unread) == len(batches) - read_count
+    if is_short:
+        assert table.columns == [list(range(read_count))]
+    else:
+        assert table is None
+        assert list(relation.read_batches()) == batches
 
 
 async def test_index_is_never_searched_on_the_event_loop(world, monkeypatch):

@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from tests.api_errors import raises_api_error
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import CallError
-from z4sql.server.web import json_messages
 from z4sql.server.web.json_messages import read_message, write_message
 
 
@@ -224,15 +223,12 @@ def test_change_request_accepts_only_one_kind_of_change() -> None:
         read('{"cancel": {}, "remove": {}}', pb.ChangeTaskRequest)
 
 
-def test_number_of_values_in_request_is_bounded(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_number_of_values_in_request_is_bounded() -> None:
     """A JSON request with too many values is rejected.
 
     A limit on the upload size is not enough, because a few kilobytes of gzip can expand to millions of
     values.
     """
-    monkeypatch.setattr(json_messages, "MAX_VALUES", 100_000)
     value_count = 0
 
     def count() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from tests.git_history import ROOT
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 pytest_plugins = ["pytester"]
 TESTS = """

@@ -20,7 +20,7 @@ from z4sql.app import App, cluster_store
 from z4sql.client import Client, TaskFailed, WaitTimeout
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 PATIENCE = timedelta(seconds=HANG_TIMEOUT_S)
 

@@ -39,7 +39,7 @@ from z4sql.client.connections import grpc_connection, http_connection
 from z4sql.client.connections.discovery import Discovery
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 Calls = dict[str, Callable[[], Awaitable[object]]]
 

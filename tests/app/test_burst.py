@@ -16,7 +16,7 @@ from z4sql.app.command import main
 from z4sql.client.workers.runner import BURST_IDLE_S
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 @pytest.mark.parametrize("is_django", [False, True])

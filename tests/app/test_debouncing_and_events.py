@@ -20,7 +20,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Retry, Task, current_attempt
 from z4sql.testing import TestCluster
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 
 class Guide:

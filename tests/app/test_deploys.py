@@ -231,6 +231,7 @@ async def test_old_worker_leaves_tasks_for_a_new_one_until_the_limit(
             await unknown_format.wait_async(PATIENCE)
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 async def test_worker_serves_former_names_and_reports_removed_functions(
     cluster: TestCluster, caplog: pytest.LogCaptureFixture
@@ -255,6 +256,7 @@ async def test_worker_serves_former_names_and_reports_removed_functions(
         app.task(name="before")(print)
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_worker_reads_one_page_of_the_schedules_that_it_does_not_serve(
     cluster: TestCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -291,6 +293,7 @@ OPTIONS: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_capture_accepts_rejects_and_deduplicates_like_a_cluster(cluster: TestCluster) -> None:
     app = App("differential", cluster.address)
@@ -368,6 +371,7 @@ def test_prepared_task_is_validated_at_once_and_unaffected_by_later_changes() ->
         assert prepared.enqueue().get().metadata == {"a": "1"} and tasks[0].arguments == {"items": [1]}
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 async def test_incompatible_and_unserved_tasks_are_visible_in_sql_and_alerts() -> None:
     guide = (Path(__file__).parents[2] / "docs/how-to/deploy-task-code.md").read_text()

@@ -28,7 +28,7 @@ from z4sql.client.consumer.blocking import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 KEYS = {"key": os.urandom(32)}
 SECRET = "sk_live_0123456789abcdefghij"

@@ -19,7 +19,7 @@ from z4sql.app import App
 from z4sql.client import Attempt, InvalidArgument, TaskFailed, Worker, current_attempt, without_origin
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 tenant: ContextVar[Any] = ContextVar("tenant", default="none")
 

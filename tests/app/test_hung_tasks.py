@@ -23,7 +23,7 @@ from z4sql.client.workers.options import WorkerOptions, read_worker_options
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 COMMAND = ("-m", "z4sql.app", "hung_tasks")
 

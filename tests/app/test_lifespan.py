@@ -16,7 +16,7 @@ from tests.servers import run_postgresql
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 STAGED = (*COMMAND, "staged", "--concurrency=1")
 FUNCTIONS = {"worker": "function", "child": "child_function"}

@@ -22,7 +22,7 @@ from z4sql.client.resources.schedules import AsyncSchedules
 from z4sql.proto.fields import SETTINGS
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 CRON, OTHER_CRON = "0 3 1 1 *", "0 4 1 1 *"
 Start = Callable[..., PolicyReconciler]

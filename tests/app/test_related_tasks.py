@@ -18,7 +18,7 @@ from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
 from z4sql.client import Dead, NewTask, current_attempt
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 
 class Shop:

@@ -32,7 +32,7 @@ from z4sql.client import InvalidArgument, NotFound, PreconditionFailed, Schedule
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 GUIDE = Page(DOCS / "how-to" / "delay-move-and-cancel-tasks.md")
 RECIPES = Page(DOCS / "how-to" / "reminder-recipes.md")

@@ -74,9 +74,10 @@ from z4sql.client.serialization.codec import Codec
 from z4sql.client.serialization.serializer import Serializer
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
+@pytest.mark.essential
 @given(data=st.data(), is_doubtful=st.booleans(), encrypts=st.booleans())
 def test_receiver_gets_an_equal_value_or_none(data: st.DataObject, is_doubtful: bool, encrypts: bool) -> None:
     annotation, values = data.draw(draw_types(is_doubtful))

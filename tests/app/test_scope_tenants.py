@@ -19,7 +19,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AccessDenied, Client, NewTask
 from z4sql.proto.rpcs import Rpc
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 GRANTS = ("shop*", "shop.*", "shop.eu.*", "shop.eu.charge", "shop.charge", "shop", "shopping.*")
 TOKENS = {grant: new_token() for grant in GRANTS}

@@ -20,7 +20,7 @@ from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, until
 from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 # The tasks print the reconnection period that the worker has requested, which no peer reports.
 SPY = """

@@ -167,7 +167,7 @@ def test_erasure_leaves_no_trace_in_any_file(tmp_path: Path) -> None:
     assert destination.erase(RowCondition(IS_SECRET).filter, []) == 0
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.expensive_after(1)
 @pytest.mark.parametrize(
     ("condition", "namespaces", "left"),
     [

@@ -12,7 +12,7 @@ from benchmarks.far_ahead.phases import Plan, Run
 from benchmarks.support.report import Report
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_follower_delay]
 
 PLAN = Plan(tasks=1_000, burst_tasks=100, steady_s=1, per_second=10, step_s=0.5)
 

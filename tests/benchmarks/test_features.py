@@ -13,7 +13,7 @@ from benchmarks.features.trial import Peer, Sample, Trial
 from benchmarks.support.releases import CURRENT
 from z4sql.client import Client
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 def test_every_row_passes_its_check_and_is_printed(tmp_path, capfd, monkeypatch):

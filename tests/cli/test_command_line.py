@@ -21,7 +21,7 @@ from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.cli.z4t import make_parser
 from z4sql.versions import RELEASE
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 def run(module: str, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:

@@ -23,7 +23,7 @@ from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import BatchResult, Client, InvalidArgument, NewTask, UniqueKeyHeld
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 Run = Callable[..., tuple[int, str, str]]
 

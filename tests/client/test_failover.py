@@ -17,7 +17,12 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, NewTask, Outcome, Task, Worker
 from z4sql.client.transports import grpc as grpc_transport
 
-pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_reconnect_timeout]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.expensive,
+    pytest.mark.failover,
+    pytest.mark.real_reconnect_timeout,
+]
 
 
 @pytest.fixture(scope="module")
@@ -49,6 +54,7 @@ async def find_done(client: AsyncClient, tasks: list[Task]) -> set[str]:
     return {task.id for task in current if task.state == "done"}
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("mode", ["kill", pytest.param("stop", marks=pytest.mark.scenario)])
 def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, mode: str) -> None:
     """A worker handles each task exactly once when the leader fails.
@@ -101,6 +107,7 @@ def test_worker_handles_each_task_once_across_a_failover(cluster: LocalCluster, 
     cluster.wait_healthy(lost)
 
 
+@pytest.mark.essential
 async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalCluster) -> None:
     count = 500
     async with AsyncClient(addresses(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:

@@ -23,7 +23,7 @@ from z4sql.app import App
 from z4sql.client import AccessDenied, Client, NewTask, OutcomeUnknown, Unavailable, Z4Error
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 insert_task = runpy.run_path(str(RELAY.with_name("producer.py")))["insert_task"]
 
@@ -64,6 +64,7 @@ def finish(address: str, cluster: TestCluster) -> None:
     relay.join()
 
 
+@pytest.mark.essential
 def test_each_committed_row_creates_one_task_when_the_relay_is_killed_at_any_step(
     address: str, cluster: TestCluster
 ) -> None:

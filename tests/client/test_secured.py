@@ -29,7 +29,7 @@ from z4sql.client import (
 )
 from z4sql.client.connections.connection import ClusterConnection
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 def create_client(secured: Secured, name: str) -> Client:  # noqa: F811

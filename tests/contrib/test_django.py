@@ -16,7 +16,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import TaskFailed
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 PROJECT = Path(__file__).with_name("django_project")
 PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)

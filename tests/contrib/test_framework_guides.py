@@ -15,7 +15,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.worker_processes import run_worker
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 CELERY_GUIDE = Page(DOCS / "how-to/run-celery-on-z4.md")
 DJANGO_GUIDE = Page(DOCS / "how-to/use-django.md")

@@ -16,7 +16,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import InvalidArgument, Task
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 TYPED = ("z4sql.app", "onboarding:app")
 

@@ -17,7 +17,7 @@ from tests.waiting import wait_for
 from z4sql.client import Client, Failure
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 TIMEOUT_S = 1
 TIME_LIMIT_S = 0.2
 LAST_LINE = f"hang: document 99 of {'é' * 20}"

@@ -39,6 +39,7 @@ def normalized(distribution: str) -> str:
     return re.sub(r"[-_.]+", "-", distribution).lower()
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_every_import_is_provided_by_a_declared_dependency() -> None:
     """Every module that z4 imports comes from a declared dependency.
@@ -94,6 +95,7 @@ def make(tmp_path: Path, python: str, target: str = "bin/python") -> subprocess.
     )
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_make_finds_the_supported_python_under_either_name(tmp_path: Path) -> None:
     stubs = tmp_path / "stubs"
@@ -117,6 +119,7 @@ def test_make_finds_the_supported_python_under_either_name(tmp_path: Path) -> No
     assert (tmp_path / "venv/bin/python").exists()
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @pytest.mark.parametrize("minor", [13, 14, 15])
 def test_make_accepts_exactly_the_versions_of_requires_python(tmp_path: Path, minor: int) -> None:

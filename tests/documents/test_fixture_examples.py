@@ -8,7 +8,7 @@ import pytest
 
 from tests.documents.pages import ROOT, Page
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 def test_example_of_each_fixture_passes(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 GUIDE = Page(DOCS / "how-to/write-tasks-over-grpc.md")
 # A block that is added to the guide fails here until a test runs it.

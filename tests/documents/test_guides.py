@@ -15,7 +15,7 @@ from tests.documents.reader import find_runnable_blocks, follow_page
 from z4sql.app import App, TaskFunction
 from z4sql.client import AsyncClient, Client, Worker
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 FOLLOWED_PAGES = GUIDES + [Page(DOCS / name) for name in ("index.md", "install.md", "concepts/tasks.md")]
 

@@ -20,7 +20,7 @@ from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 GUIDE = Page(DOCS / "reference/cluster.md")
 ORIGIN = re.search(r"Z4_HTTP_ORIGINS=([^`]+)`", GUIDE.prose)[1]

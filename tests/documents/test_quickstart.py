@@ -12,7 +12,7 @@ from tests.documents.quickstart import Quickstart
 from tests.documents.reference_pages import find_metrics
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 @pytest.fixture(scope="module")
@@ -21,6 +21,7 @@ def quickstart(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Quickstart]
         yield started
 
 
+@pytest.mark.essential
 def test_quickstart_runs_a_task_and_diagnoses_a_failure(quickstart: Quickstart) -> None:
     quickstart.follow()
 

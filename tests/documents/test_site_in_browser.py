@@ -18,6 +18,7 @@ from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.expensive,
     needs_chromium,
     pytest.mark.skipif(not find_spec("material"), reason="needs the docs extra"),
 ]

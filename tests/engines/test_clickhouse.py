@@ -10,7 +10,7 @@ import pytest
 from tests.engines.clickhouse import check_clickhouse_recipe
 from tests.engines.deployment import ARCHIVE_ROOT, Archive, run_deployment
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 def test_clickhouse_returns_each_task_once(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from tests.growth.counted_cluster import CountedCluster
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto.rpcs import Rpc
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 CALL_CONCURRENTLY = """
 import time

@@ -19,7 +19,7 @@ from tests.growth.counted_cluster import CountedCluster
 from tests.server.web.console.browser import launch, needs_chromium
 from z4sql.proto.rpcs import Rpc
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 CONSTANT, LINEAR = 1.25, 10
 SPARE_ROWS, SPARE_CALLS = 150, 10

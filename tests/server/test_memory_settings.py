@@ -20,7 +20,7 @@ from z4sql.runtime.budget import CacheSizes, choose_budget_bytes
 from z4sql.server.config import ConfigError, load
 from z4sql.sql.options import MAX_TIMEOUT_MS, ProcessOptions
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 SIZES = CacheSizes.of(320_000_000)
 TASKS = "FROM tasks WHERE namespace = 'n' AND deliver_at > '2000-01-01'"

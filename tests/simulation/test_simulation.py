@@ -10,7 +10,7 @@ import pytest
 
 from tests.simulation.cases import CASES
 
-pytestmark = [pytest.mark.system, pytest.mark.linux, pytest.mark.real_timers]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.linux, pytest.mark.real_timers]
 
 ROOT = Path(__file__).parents[2]
 WITH_PLANTED_BUG = """
@@ -33,10 +33,12 @@ def simulate(logs: Path, *arguments: object, program: tuple[str, str] = ("-m", "
     return result.stdout
 
 
+@pytest.mark.essential
 def test_cluster_recovers_in_every_scripted_case(tmp_path: Path) -> None:
     assert f"{len(CASES)} of {len(CASES)} runs passed" in simulate(tmp_path, *CASES)
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("first", [1, 11])
 def test_cluster_recovers_from_random_faults_during_procedures(tmp_path: Path, first: int) -> None:
     assert "10 of 10 runs passed" in simulate(tmp_path, *range(first, first + 10))

@@ -18,7 +18,7 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.tasks.formats.model import NewTask
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 TASK_COUNT = 500
 BOUNDS = "{0}.namespace = 'n' AND {0}.deliver_at >= '2022-01-01'"

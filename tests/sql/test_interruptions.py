@@ -17,7 +17,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.sql.options import MAX_TIMEOUT_MS
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 TASKS = 1_000
 

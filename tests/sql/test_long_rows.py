@@ -22,6 +22,7 @@ from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.expensive,
     pytest.mark.skipif(sys.platform != "linux", reason="memory is measured through /proc"),
 ]
 

@@ -17,7 +17,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 DAY = "day=2026-01-01"
 SECRET_URL = "s3://KEY:SE/CRET@bucket/x?region=eu&X-Amz-Signature=CRET"

@@ -11,7 +11,7 @@ import pytest
 from tests.sql_queries import query
 from tests.system.support.archives import check_archived_tasks, start_peer
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 @pytest.mark.parametrize("kind", ["delta", "parquet"])

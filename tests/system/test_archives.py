@@ -37,7 +37,7 @@ from z4sql.client.connections.grpc_connection import GrpcConnection
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 NAMESPACE = "mail/ü=1"
 FORMATS = {"parquet": Destination, "delta": DeltaDestination}
@@ -120,6 +120,7 @@ def archived(location: Path) -> Counter[str]:
     return Counter(row[0] for row in found)
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("kind", FORMATS)
 def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_path: Path, kind: str) -> None:
     expected: Counter[str] = Counter()

@@ -36,7 +36,7 @@ from z4sql.server.backup.restore import RecoveryError, Survivor, find_live_membe
 from z4sql.server.cluster.shards import KEYS
 from z4sql.versions import NEWEST, RELEASE
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 DAY = timedelta(days=1)
 

@@ -13,7 +13,7 @@ from tests.waiting import wait_for
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover]
 
 EXPIRY = "z4_certificate_expiry_timestamp_seconds"
 

@@ -8,7 +8,7 @@ import pytest
 from tests.sql_cluster import cluster  # noqa: F401
 from tests.sql_queries import connect, query
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 def test_incremental_copy_of_many_namespaces_skips_no_task(cluster):  # noqa: F811

@@ -13,7 +13,7 @@ from tests.system.support.releases import LAST, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Overloaded
 
-pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_timers]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover, pytest.mark.real_timers]
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from tests.system.support.disks import LoopDisk, SmallDisk, newest_wal, truncate
 from tests.system.support.peers import SYNCS, FaultyCluster, info_of, injected, needs_root
 from tests.waiting import wait_for
 
-pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_timers]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover, pytest.mark.real_timers]
 
 
 @pytest.fixture(scope="module")

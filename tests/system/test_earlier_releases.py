@@ -16,7 +16,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client
 from z4sql.versions import NEWEST, RELEASES
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 DAY = timedelta(days=1)
 PAYLOAD = bytes(range(256)) * 20
@@ -75,6 +75,7 @@ def read_everything(client):
     }
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("release", [release.name for release in RELEASES[:-1]])
 def test_directory_and_backup_of_an_earlier_release_open_whole(tmp_path, release):
     backup = tmp_path / "backup"

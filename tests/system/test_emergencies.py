@@ -12,7 +12,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover]
 
 BACKUPS = Page(DOCS / "how-to/back-up-and-restore.md")
 FAILURES = Page(DOCS / "how-to/recover-from-failures.md")

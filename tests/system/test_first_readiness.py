@@ -19,7 +19,7 @@ from z4sql.server.cluster.peer_state import PeerState
 from z4sql.server.cluster.shards import NAMES, REGISTRY
 from z4sql.server.rpc.health import Health
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover]
 
 
 def is_ready(peer: FaultyPeer) -> bool:

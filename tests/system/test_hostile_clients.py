@@ -28,6 +28,7 @@ from z4sql.proto import z4_pb2 as pb
 
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.expensive,
     pytest.mark.skipif(sys.platform != "linux", reason="the memory of a process is read from /proc"),
 ]
 

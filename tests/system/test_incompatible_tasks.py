@@ -14,7 +14,7 @@ from tests.waiting import until
 from z4sql.app import App
 from z4sql.client import Snooze, current_attempt
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover]
 
 GREET = 'z4_incompatible_snoozes_total{task_namespace="shop.greet"}'
 

@@ -170,6 +170,7 @@ def test_backup_without_an_index_is_indexed_once_the_disk_has_space(tmp_path: Pa
         assert "indexing_resumed" in peer.log_text() and "disk_low" not in peer.log_text()
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @pytest.mark.real_timers("idle_snapshot")
 def test_restored_index_keeps_its_secret_and_is_maintained(tmp_path: Path) -> None:

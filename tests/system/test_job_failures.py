@@ -10,7 +10,7 @@ from tests.system.support.peers import FaultyCluster
 from tests.system.support.releases import run_source, write_patch
 from tests.waiting import wait_for
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 _TYPOS = """
 def plant(owner, name):

@@ -18,7 +18,7 @@ from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster
 from z4sql.client import Client
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover]
 
 ROOT = Path(__file__).resolve().parents[2]
 LINE = re.compile(r"(\d+) flows, \d+ local, (\d+) lost; (\d*)")

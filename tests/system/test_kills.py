@@ -22,7 +22,7 @@ from z4sql.client import Client, Z4Error
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import ClusterFailed
 
-pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_timers]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover, pytest.mark.real_timers]
 
 SCRIPT_WRITES = 12
 
@@ -241,6 +241,7 @@ def random_kills(cluster: FaultyCluster, rounds: int, seed: int) -> None:
     ledger.verify_cluster(cluster.members)
 
 
+@pytest.mark.essential
 @pytest.mark.randomized
 def test_acknowledged_writes_survive_3_rounds_of_random_kills(cluster: FaultyCluster) -> None:
     seed = first_seed()
@@ -296,6 +297,7 @@ def has_registry_records(peer: FaultyPeer) -> bool:
     return any(shard.name == "registry" for shard in state.shards)
 
 
+@pytest.mark.essential
 def test_check_reports_equal_states_and_unreachable_members(cluster: FaultyCluster) -> None:
     def check() -> subprocess.CompletedProcess[str]:
         return run_cli("z4t", "-t", cluster.members[0].service_address, "-timeout", "30", "check")

@@ -26,7 +26,7 @@ from z4sql.client.connections.http_connection import AsyncHttpConnection, run_bl
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
-pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_timers]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover, pytest.mark.real_timers]
 
 STATES = ("removed", "starting", "joining", "leaderless")
 FAULTS = (*STATES, "frozen")

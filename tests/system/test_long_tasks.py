@@ -12,7 +12,12 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client
 from z4sql.tasks.formats.keys import SEQUENCE_BITS
 
-pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_reconnect_timeout]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.expensive,
+    pytest.mark.failover,
+    pytest.mark.real_reconnect_timeout,
+]
 
 
 def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover]
 
 
 def z4t(*arguments: str) -> str:

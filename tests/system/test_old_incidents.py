@@ -17,7 +17,7 @@ from z4sql.client import NewTask
 from z4sql.client.consumer.leases import INTERRUPTED
 from z4sql.testing import TestCluster
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("overdue", "outage")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("overdue", "outage")]
 
 DAY = timedelta(days=1)
 
@@ -58,6 +58,7 @@ def run_remedy(cluster: TestCluster, text: str, *options: str, number: int = 0) 
     assert main(["-t", cluster.address, *shlex.split(command), *options]) == 0
 
 
+@pytest.mark.essential
 def test_expiries_during_a_pause_raise_an_alert_for_a_day_and_outlive_their_tasks(
     cluster: TestCluster,
 ) -> None:

@@ -19,6 +19,7 @@ from z4sql.server.delivery.consumers.sessions import LONG_RECONNECT_TIMEOUT_S
 
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.expensive,
     pytest.mark.real_reconnect_timeout,
     pytest.mark.real_follower_delay,
     pytest.mark.failover,

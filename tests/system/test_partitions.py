@@ -9,7 +9,7 @@ import pytest
 from tests.system.support.partitions import SCENARIOS
 from tests.system.support.peers import needs_root
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers]
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -27,7 +27,7 @@ from z4sql.server.backup.restore import RecoveryError, Survivor, find_live_membe
 from z4sql.server.config import load
 from z4sql.server.security import Security
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 ADMIN = new_token()
 

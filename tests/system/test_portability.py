@@ -11,7 +11,7 @@ from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import find_busy_ports, free_ports, is_serving_sql
 from z4sql.client import Client
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 WITHOUT_LINUX = """
 import fcntl, os, resource, socket, sys, sysconfig, time, urllib.request

@@ -13,7 +13,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, NewTask
 from z4sql.versions import TOKEN_RETURNS_SINCE
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover]
 
 WORKER = """
 import sys

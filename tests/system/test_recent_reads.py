@@ -25,7 +25,7 @@ from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.backup.record import RECORD_KEY
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover]
 
 MAX_LAG_MS = 10_000
 CATCH_UP_TIMEOUT_S = 2
@@ -378,7 +378,6 @@ def test_failover_fails_no_read_and_a_healed_peer_catches_up(tmp_path):
             assert waiting.result() == 2
 
 
-@pytest.mark.expensive
 def test_query_outlasts_a_slow_link_and_a_failover_and_recent_needs_no_leader(tmp_path):
     with FaultyCluster(tmp_path, sql=True) as cluster:
         reader = cluster.members[-1]

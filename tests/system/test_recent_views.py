@@ -10,7 +10,7 @@ from z4sql.client import NewTask
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 def test_old_task_is_found_first_after_a_sleep_a_failure_and_a_redrive(cluster: TestCluster) -> None:  # noqa: F811

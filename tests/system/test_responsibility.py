@@ -19,7 +19,7 @@ from z4sql.model import Task
 from z4sql.proto.failures import CELERY_STARTED
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 class Queue:

@@ -27,7 +27,7 @@ from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 ADMIN, MAILER, EATER, LEAVER, VIEWER = (new_token() for _ in range(5))
 

@@ -15,7 +15,7 @@ from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import free_ports, is_serving_sql
 from z4sql.client import Client, NewTask
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 PASSIVE_SERVER = """
 import asyncio, runpy, sys

@@ -8,7 +8,7 @@ import pytest
 
 from tests.system.support.peers import needs_root
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -28,7 +28,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.server.cluster.disks import default_reserve
 from z4sql.server.rpc.errors import CallError
 
-pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_timers]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover, pytest.mark.real_timers]
 
 MIB = 1 << 20
 DISK = 64

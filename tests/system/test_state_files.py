@@ -25,7 +25,12 @@ from z4sql.client import Client, NewTask
 from z4sql.server.backup.format import BackupInfo, StateFile, write_backup
 from z4sql.versions import NEWEST, RELEASE
 
-pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_timers("idle_snapshot")]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.expensive,
+    pytest.mark.failover,
+    pytest.mark.real_timers("idle_snapshot"),
+]
 
 
 def metric(peer: FaultyPeer, name: str) -> float:

@@ -22,7 +22,7 @@ from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.forwarding import Dialer
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 FORMER, LATER = new_token(), new_token()
 PASSWORD = "seen"

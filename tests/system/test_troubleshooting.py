@@ -34,7 +34,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, change_reason
 from z4sql.server.diagnostics.alerts import MIN_FAILING_TASKS
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 TOKEN, PASSWORD = new_token(), "secret"
 CUSTOMERS = [f"customer{number}@example.com" for number in range(MIN_FAILING_TASKS + 1)]

@@ -30,7 +30,7 @@ from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.client import Client, Worker
 from z4sql.versions import NEWEST, PREVIOUS, RELEASE
 
-pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_timers]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover, pytest.mark.real_timers]
 
 HERE = "tests/system/test_upgrades.py"
 

@@ -24,7 +24,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.server.backup.format import read_backup
 from z4sql.versions import NEWEST, RELEASE
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 COUNT = "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '1970-01-01'"
 

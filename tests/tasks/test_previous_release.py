@@ -28,7 +28,7 @@ from z4sql.tasks.formats import runs
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import PREVIOUS
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 _GROUPS = 80
 _RUN_SLOTS = 16

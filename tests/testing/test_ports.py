@@ -34,6 +34,7 @@ def test_port_in_use_is_not_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
             ports.free_ports(1)
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_port_is_not_allocated_to_two_live_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A port that was allocated to one running process is not allocated to another.
@@ -63,6 +64,7 @@ input()
     assert ports.free_ports(1), "ports must be released when their process exits"
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_clusters_that_start_concurrently_get_different_ports() -> None:
     """Two test clusters that start concurrently get different ports.

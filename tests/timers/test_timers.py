@@ -12,7 +12,7 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("outage")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("outage")]
 
 PRINT_VALUES = """
 import importlib, inspect, sys

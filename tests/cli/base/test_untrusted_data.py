@@ -15,7 +15,7 @@ from z4sql.cli import z4t
 from z4sql.cli.base.terminal import escape_controls
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 HOSTILE = "\x1b]0;title\x07\x9b2J\x7f\r\u202e"
 

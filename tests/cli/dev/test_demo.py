@@ -34,6 +34,7 @@ runpy.run_module("z4sql.cli.z4", run_name="__main__")
 """
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_demo_stages_an_incident_on_an_existing_cluster() -> None:
     """``z4 demo`` creates and consumes tasks on a cluster that it did not start itself.
@@ -83,6 +84,7 @@ def write_flights(package: Path, rows: list[dict[str, str]]) -> None:
         archive.writestr("flights.csv", text.getvalue())
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_demo_loads_other_months_when_the_whole_year_is_requested(tmp_path: Path) -> None:
     july = [row for row in flight_rows(whole_year=False) if row["day"] == "1"]

@@ -19,7 +19,7 @@ from z4sql.cli.dev import single_peer
 from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.client import Client
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 COMMAND = [sys.executable, "-m", "z4sql.cli.z4", "dev"]
 

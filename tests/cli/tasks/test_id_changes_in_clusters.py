@@ -15,7 +15,7 @@ from z4sql.client.connections.discovery import Discovery
 from z4sql.client.connections.http_connection import BlockingConnection
 from z4sql.proto.rpcs import Rpc
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover]
 
 COUNT = 150
 MISSING_ID = "4003NPD1EW7TK0000000000000"

@@ -15,7 +15,7 @@ from z4sql.client import AsyncClient, Client, NewTask, Unavailable
 from z4sql.client.connections.batcher import MAX_LARGE_BATCHES_IN_FLIGHT, Created
 from z4sql.client.runtime.loops import call_in_thread
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 SLOW_PEER = """
 import asyncio, runpy, sys

@@ -25,7 +25,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.forwarding import Dialer
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 TOKEN = "secret-token"
 

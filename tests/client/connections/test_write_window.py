@@ -71,7 +71,7 @@ def test_backlog_is_sent_in_order_and_is_not_resent(simulate: Callable[[Scenario
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_steady_overload_rejects_the_excess_without_sending_it(simulate: Callable[[Scenario], None]) -> None:
     async def scenario(peers: Peers) -> None:
         peers.write_s = 0.005
@@ -174,6 +174,7 @@ async def test_all_writes_are_unavailable_without_a_peer() -> None:
     assert {type(error) for error in errors} == {Unavailable}
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 async def test_reads_renewals_and_acks_pass_a_full_window(
     cluster: TestCluster, monkeypatch: pytest.MonkeyPatch

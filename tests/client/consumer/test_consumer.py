@@ -32,7 +32,7 @@ from z4sql.client import (
 from z4sql.client.consumer.stream import ConsumeStream
 from z4sql.testing import TestCluster
 
-pytestmark = [pytest.mark.system, pytest.mark.real_reconnect_timeout]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_reconnect_timeout]
 
 
 @pytest.fixture(scope="module")

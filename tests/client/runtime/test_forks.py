@@ -10,7 +10,7 @@ import pytest
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 _PREAMBLE = """
 import asyncio, multiprocessing, os, signal, sys, threading, time

@@ -17,7 +17,7 @@ import pytest
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 _GUNICORN = "gunicorn --bind fd://{fd} --timeout 120 --no-control-socket"
 _SERVERS = {

@@ -21,7 +21,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, TaskFailed
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -42,6 +42,7 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.essential
 def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, package: Path) -> None:
     client = cluster.client
     client.namespaces.set(

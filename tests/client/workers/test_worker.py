@@ -37,7 +37,7 @@ from z4sql.client import (
 from z4sql.client.consumer.leases import INTERRUPTED
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 def test_worker_acks_when_the_handler_returns_and_nacks_when_it_raises(cluster: TestCluster) -> None:

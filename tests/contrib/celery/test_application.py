@@ -43,7 +43,7 @@ from z4sql.contrib.celery import envelopes
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 @pytest.fixture(scope="module")

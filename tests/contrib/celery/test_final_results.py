@@ -24,7 +24,7 @@ from z4sql.client import Conflict, PreconditionFailed
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 on_each_backend = pytest.mark.parametrize("backend", ["z4", "redis"], indirect=True)
 

@@ -27,7 +27,7 @@ from z4sql.contrib.celery.chords import ChordMonitor
 from z4sql.contrib.celery.endings import EndingMonitor
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 @pytest.fixture(scope="module")

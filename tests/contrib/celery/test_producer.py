@@ -24,7 +24,7 @@ from z4sql.contrib.celery.options import warn_once
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 PUBLISH = """
 import sys

@@ -28,6 +28,7 @@ from z4sql.testing import TestCluster
 
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.expensive,
     pytest.mark.skipif(not hasattr(kombu.Producer, "batch"), reason="requires kombu 5.7"),
 ]
 

@@ -21,7 +21,7 @@ from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.contrib.celery import reserve
 from z4sql.versions import TOKEN_RETURNS_SINCE
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 SHORT_COUNT = 60
 """The number of tasks in half a second that count as many."""

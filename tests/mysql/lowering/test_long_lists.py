@@ -37,7 +37,7 @@ async def rows(front: Front, sql: str) -> list[list[str | int | None]]:
     return found[1]
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("value", "inside"),
     [

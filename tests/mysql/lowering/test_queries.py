@@ -13,7 +13,7 @@ import pytest
 from tests.mysql.reference.comparison import MySqlRunner, QueryResult, Z4Runner, rows_of_corpus, same
 from z4sql.mysql.values.types import Kind
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 LINES = (Path(__file__).resolve().parents[2] / "corpus" / "queries.jsonl").read_text().splitlines()
 ROWS = rows_of_corpus(150)

@@ -68,7 +68,7 @@ async def z4_outcome(directory: Path, statements: list[str]) -> list[dict[str, A
         machine.close()
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 @pytest.mark.parametrize("file", ["query_shapes.jsonl", "session_shapes.jsonl"])
 async def test_statements_match_recorded_results(tmp_path: Path, file: str) -> None:
     cases = [json.loads(line) for line in (CORPUS / file).read_text().splitlines()]

@@ -31,6 +31,7 @@ def tasks(tmp_path: Path) -> Iterator[QueryService]:
     machine.close()
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @pytest.mark.parametrize("operator", ["=", "<>", "<", "<=", ">", ">=", "<=>"])
 def test_row_comparisons_match_mysql(ours: Z4Runner, theirs: MySqlRunner, operator: str) -> None:

@@ -85,7 +85,7 @@ async def test_nesting_below_the_limit_is_accepted() -> None:
     assert await driver.outcome("SELECT " + "(" * depth + "id" + ")" * depth + " FROM tasks") == "runner"
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.expensive_after(1)
 @pytest.mark.parametrize(
     "sql",
     [
@@ -137,7 +137,7 @@ async def test_long_lists_are_accepted() -> None:
     assert await FrontDriver().outcome(f"SELECT id FROM tasks WHERE {chain}") == "runner"
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.expensive_after(1)
 @pytest.mark.parametrize(
     ("sql", "code"),
     [
@@ -162,7 +162,7 @@ async def test_oversized_statement_is_rejected() -> None:
     assert (await FrontDriver().error("SELECT '" + "x" * MAX_TEXT_BYTES + "'")).code == 1153
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 async def test_mutated_statements_raise_only_sql_errors() -> None:
     """Parsing a randomly mutated statement raises no exception other than `SqlError`."""
     chance = random.Random(7)

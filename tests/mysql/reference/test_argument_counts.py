@@ -5,7 +5,7 @@ import pytest
 from tests.mysql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus
 from z4sql.mysql.values.signatures import SIGNATURES
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 ROWS = rows_of_corpus(5)
 COUNTED = (1582, 1064, 1305)

@@ -11,7 +11,7 @@ from tests.mysql.reference.expressions import queries
 from tests.samples import repeats
 from z4sql.mysql.lowering.functions.numbers_in_python import _MARKS_OF
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 ROWS = rows_of_corpus(200)
 CHECKS = [HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much]

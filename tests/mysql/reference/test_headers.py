@@ -9,7 +9,7 @@ from tests.mysql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corp
 from z4sql.mysql.wire.packets import ColumnType
 from z4sql.mysql.wire.resultset import wire_type
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 LINES = (Path(__file__).resolve().parents[2] / "corpus" / "queries.jsonl").read_text().splitlines()
 QUERIES = [case["sql"] for case in map(json.loads, LINES) if "error" not in case and "only_here" not in case]

@@ -27,7 +27,7 @@ from z4sql.mysql.context import StatementContext
 from z4sql.mysql.values.temporal import EPOCH, naive_text, to_utc_us, transitions
 from z4sql.mysql.values.types import TableDefinition
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 ZONES = ("Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Asia/Kolkata", "America/Sao_Paulo")
 SECOND_US = 1_000_000

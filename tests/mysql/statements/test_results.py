@@ -154,7 +154,7 @@ HOSTILE = {
 }  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 @pytest.mark.parametrize("sql", HOSTILE.values(), ids=HOSTILE)
 async def test_expensive_statement_does_not_block_other_connections(
     front: Front, session: Session, sql: str

@@ -52,14 +52,14 @@ async def difference(front: Front, statement: Statement) -> str | None:
     return None if actual == statement else f"{actual.written()} instead of {statement.written()}"
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.expensive_after(1)
 @pytest.mark.parametrize("tool", TOOLS)
 async def test_tool_statements_match_recorded_results(tool_front: Front, tool: str) -> None:
     wrong = [await difference(tool_front, one) for one in statements(tool)]
     assert [one for one in wrong if one is not None] == []
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.expensive_after(1)
 @pytest.mark.parametrize("tool", TOOLS)
 async def test_prepared_statements_announce_the_columns_they_return(front: Front, tool: str) -> None:
     for one in statements(tool):

@@ -140,7 +140,7 @@ def few_rows(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
         monkeypatch.setattr(module, "FEW_ROWS", request.param)
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 @examples(150, HealthCheck.function_scoped_fixture)
 @given(drawn=batches(), sequence=st.integers(0, 255))
 def test_text_rows_match_a_reference_encoder(drawn: tuple[Any, list[SqlType]], sequence: int) -> None:
@@ -148,7 +148,7 @@ def test_text_rows_match_a_reference_encoder(drawn: tuple[Any, list[SqlType]], s
     assert joined(encode_text_rows(batch, types, sequence)) == expected(text_payloads(batch, types), sequence)
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 @examples(150, HealthCheck.function_scoped_fixture)
 @given(drawn=batches(), sequence=st.integers(0, 255))
 def test_binary_rows_match_a_reference_encoder(drawn: tuple[Any, list[SqlType]], sequence: int) -> None:
@@ -181,7 +181,7 @@ def test_binary_rows_encode_a_union_of_signed_and_unsigned_integers(repeats: int
 LENGTHS = (0, 1, 250, 251, 65_535, 65_536, 1 << 20, (1 << 24) - 5, (1 << 24) - 4, 17 << 20)
 
 
-@pytest.mark.slow_after(8)
+@pytest.mark.expensive_after(8)
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("encode", [encode_text_rows, encode_binary_rows])
 def test_long_cells_are_framed_right(encode: Any, length: int) -> None:

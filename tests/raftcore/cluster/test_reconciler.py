@@ -39,7 +39,7 @@ from tests.raftcore.host.parent_shard import (
 )
 from tests.waiting import HANG_TIMEOUT_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.expensive
 
 
 @asynccontextmanager
@@ -87,6 +87,7 @@ async def let_go(name: str, hosts: Sequence[Host], shards: Mapping[Host, Reconci
     )
 
 
+@pytest.mark.essential
 async def test_hosts_join_and_leave_every_shard(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as hosts:
         hosts.append(new := host_at(tmp_path, "peer3", free_address()))

@@ -9,7 +9,7 @@ from tests.ports import free_address
 from tests.raftcore.host.peers import CallFailed, Peer, assert_same_state, form, leader_of, propose
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 @pytest.mark.failover

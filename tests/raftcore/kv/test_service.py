@@ -18,7 +18,7 @@ from tests.ports import free_address
 from tests.raftcore.kv.jepsen.cluster import KvCluster, NodeProcess
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 @pytest.fixture
@@ -127,6 +127,7 @@ async def test_client_can_run_many_concurrent_calls_on_one_connection(tmp_path: 
         await node.stop()
 
 
+@pytest.mark.essential
 async def test_write_retried_on_a_new_leader_is_applied_once(cluster: KvCluster) -> None:
     async with KvClient(cluster.endpoints, timeout_s=HANG_TIMEOUT_S) as client:
         first = await client.set(b"k", b"1", request_id=b"the first")

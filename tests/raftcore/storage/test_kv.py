@@ -27,7 +27,7 @@ from tests.system.support.disks import SmallDisk, flip_byte, newest_wal
 from tests.system.support.peers import needs_root
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 @pytest.fixture
@@ -310,6 +310,7 @@ def _write_log(path: Path) -> Path:
     return copy
 
 
+@pytest.mark.essential
 def test_open_fails_when_the_wal_is_corrupt_in_the_middle(tmp_path: Path) -> None:
     crashed = _write_log(tmp_path / "store")
     log = max(crashed.glob("*.log"), key=lambda file: file.stat().st_size)

@@ -23,7 +23,7 @@ from z4sql.server.peer import UnusableSettingError, _check_directories
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 NOT_DATA = {"LOCK", "ballast", "sql", "backups", "unfinished", "unfinished.part", "unpacked-backup"}
 

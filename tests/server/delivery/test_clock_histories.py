@@ -624,17 +624,17 @@ async def play_all(directory: Path, count: int, kind: type[History] = History, p
             await history.play()
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_wrong_clocks_make_no_task_early_or_late(tmp_path: Path) -> None:
     asyncio.run(play_all(tmp_path, HISTORIES))
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_minority_of_clocks_that_jump_or_drift_makes_nothing_early_or_late(tmp_path: Path) -> None:
     asyncio.run(play_all(tmp_path, HISTORIES // 6, MinorityHistory))
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.expensive_after(1)
 @pytest.mark.parametrize(
     ("rate_ppm", "leader"), [(CHRONY_PPM, 0), (-CHRONY_PPM, 0), (2_000, 0), (CHRONY_PPM, 1)]
 )

@@ -16,7 +16,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 _names = count()
 

@@ -16,7 +16,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_follower_delay]
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient
 
 # This process can be too busy to reconnect within the tests' short timeout, after which tasks are repeated.
-pytestmark = [pytest.mark.system, pytest.mark.real_reconnect_timeout]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_reconnect_timeout]
 
 CONSUMERS_PER_CLIENT = 50
 CREDIT = 4

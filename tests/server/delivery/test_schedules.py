@@ -44,7 +44,7 @@ def created(world: DeliveryWorld, name: str) -> list[Task]:
     return [task for task in tasks if task.metadata["schedule"] == name]
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.long_after(1)
 def test_each_occurrence_creates_one_task_across_leader_changes(tmp_path: Path, seed: int) -> None:
@@ -82,7 +82,7 @@ def test_each_occurrence_creates_one_task_across_leader_changes(tmp_path: Path, 
     run(history())
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_forward_clock_step_is_an_outage_and_backward_step_repeats_nothing(
     tmp_path: Path,
 ) -> None:
@@ -111,7 +111,7 @@ def test_forward_clock_step_is_an_outage_and_backward_step_repeats_nothing(
     run(history())
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_schedules_resume_when_clock_that_was_years_ahead_is_corrected(tmp_path: Path) -> None:
     """Schedules create tasks again after a clock that was five years ahead is set back to the correct time.
 
@@ -145,7 +145,7 @@ def test_schedules_resume_when_clock_that_was_years_ahead_is_corrected(tmp_path:
     run(history())
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_full_disk_is_an_outage_and_skipped_occurrences_are_counted(tmp_path: Path) -> None:
     async def history() -> None:
         world = DeliveryWorld(tmp_path / "state", 3)
@@ -189,7 +189,7 @@ def test_unreadable_schedule_does_not_block_others(tmp_path: Path) -> None:
     run(history())
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_thousand_simultaneous_schedules_create_tasks_on_time(tmp_path: Path) -> None:
     async def history() -> None:
         world = DeliveryWorld(tmp_path / "state", 2)

@@ -202,7 +202,7 @@ async def run_until_idle(world: DeliveryWorld, created: dict[str, str]) -> None:
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *more_seeds(200)])
-@pytest.mark.slow_after(1)
+@pytest.mark.expensive_after(1)
 @pytest.mark.long_after(4)
 def test_every_task_is_delivered_in_time_and_settled_once(
     tmp_path: Path, seed: int, record_property: Callable[[str, object], None]
@@ -217,13 +217,13 @@ def test_every_task_is_delivered_in_time_and_settled_once(
 
 
 @pytest.mark.parametrize("seed", [0, 1, *more_seeds(100)])
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_every_task_is_settled_once_when_workers_use_unary_calls(tmp_path: Path, seed: int) -> None:
     run(chaos(tmp_path / "state", seed, Caller))
 
 
 @pytest.mark.parametrize("seed", [0, 1, 1_798_607_200, *more_seeds(50)])
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_every_task_is_settled_once_when_jobs_pause_after_each_lease(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -236,7 +236,7 @@ def test_every_task_is_settled_once_when_jobs_pause_after_each_lease(
 
 
 @pytest.mark.parametrize("seed", [0, 1, *more_seeds(50)])
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_every_task_is_settled_once_when_few_records_fill_a_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -248,6 +248,6 @@ def test_every_task_is_settled_once_when_few_records_fill_a_step(
     assert not [event for event in events if event["log_level"] == "error"]
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 def test_simulation_changes_the_leader_while_a_create_leases_its_tasks(tmp_path: Path) -> None:
     assert any(run(chaos(tmp_path / str(seed) / "state", seed))["during_failover"] for seed in range(1, 20))

@@ -21,7 +21,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.rpc.forwarding import Dialer
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 FAR = 4_000_000_000

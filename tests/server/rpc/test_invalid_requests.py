@@ -28,7 +28,7 @@ from z4sql.server.rpc.clients import CLIENT_HEADER
 from z4sql.server.rpc.forwarding import FORWARDED
 from z4sql.server.rpc.methods import CLUSTER_ID
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 SEED = 1
 CALLS_PER_METHOD = 12

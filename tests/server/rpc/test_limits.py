@@ -24,7 +24,7 @@ from z4sql.server.rpc.messages import parse
 from z4sql.server.services.namespaces import MAX_ATOMIC_MATCHES
 from z4sql.server.web.json_messages import MAX_MEMBERS
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 METHODS = [method for service in pb.DESCRIPTOR.services_by_name.values() for method in service.methods]
 MARK = "\N{SECTION SIGN}"

@@ -13,7 +13,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client
 from z4sql.client.connections.http_connection import BlockingConnection
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 @pytest.fixture(scope="module")

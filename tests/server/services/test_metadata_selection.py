@@ -18,7 +18,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.tasks.reading.reader import MAX_EXAMINED
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 ADA = {"customer": "ada"}
 DAY = timedelta(days=1)

@@ -16,7 +16,7 @@ from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import NewTask
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 @pytest.fixture(scope="module")

@@ -38,7 +38,7 @@ from z4sql.server.cluster.shards import NAMES, REGISTRY
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.health import Health
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 CREATE = "/z4.Collection/CreateTask"
 READER, PRODUCER, PARTIAL = (new_token() for _ in range(3))

@@ -32,7 +32,11 @@ from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
-pytestmark = [pytest.mark.system, pytest.mark.real_timers("election", "overdue", "outage")]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.expensive,
+    pytest.mark.real_timers("election", "overdue", "outage"),
+]
 
 ROLES = {"root": 'roles = ["admin"]', "ada": 'roles = ["operate"]\nnamespaces = ["a.*"]'}
 TOKENS = {name: new_token() for name in ROLES}

@@ -32,7 +32,7 @@ from z4sql.tasks.ordering.waits import NEVER
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 SECOND_US = 1_000_000
 NOW_US = 1_700_000_000 * SECOND_US

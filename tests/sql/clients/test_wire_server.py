@@ -22,7 +22,7 @@ from tests.mysql.wire.peer import FixedFront, reader, server_tls, serving_in_thr
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.mysql.wire.stream import WireSettings
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 FIRST_ROW = (
     None,

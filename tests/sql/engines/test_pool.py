@@ -26,6 +26,7 @@ from z4sql.sql.supervisor import ALLOCATOR_ENVIRONMENT
 
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.expensive,
     pytest.mark.skipif(sys.platform != "linux", reason="processes are observed through /proc"),
 ]
 

@@ -41,7 +41,7 @@ from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.expensive
 
 NAMESPACES = ("EWR", "mail", "shop.a")
 DELETED_NAMESPACE = "shop.deleted"

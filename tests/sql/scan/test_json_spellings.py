@@ -130,7 +130,7 @@ async def run_or_fail(service: QueryService, sql: str, context: StatementContext
         return error.code
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.long_after(1)
 async def test_index_finds_the_rows_of_a_scan_for_any_spelling(world: SearchWorld, seed: int) -> None:
@@ -166,7 +166,7 @@ async def test_index_finds_the_rows_of_a_scan_for_any_spelling(world: SearchWorl
     assert len(+found_by_index) >= 7, found_by_index
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.long_after(1)
 async def test_archive_has_the_rows_of_a_scan_for_any_spelling(
@@ -202,7 +202,7 @@ async def test_archive_has_the_rows_of_a_scan_for_any_spelling(
     assert filtered_count >= 8
 
 
-@pytest.mark.slow
+@pytest.mark.expensive
 async def test_lower_retains_the_digest_of_every_letter(world: SearchWorld) -> None:
     letters = [letter for letter in map(chr, range(128, 0x1F000)) if letter.lower() != letter.upper()]
     document = json.dumps(letters, ensure_ascii=False)

@@ -43,7 +43,7 @@ def orders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SearchWorld]:
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.long_after(1)
-@pytest.mark.slow
+@pytest.mark.expensive
 async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_change(
     world: SearchWorld, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -94,7 +94,7 @@ async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_chang
     assert reused >= 15
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.expensive_after(1)
 @pytest.mark.parametrize(
     "condition",
     [
@@ -184,7 +184,7 @@ async def test_search_for_a_user_variable_reads_only_its_task(orders: SearchWorl
         assert outcome == ([(task_id,)], 1, True), value
 
 
-@pytest.mark.slow_after(4)
+@pytest.mark.expensive_after(4)
 @pytest.mark.parametrize(
     ("sql", "expected"),
     [

@@ -49,7 +49,7 @@ def _differences(ours: Z4Runner, forms: list[str], responses: dict[str, str | in
     return wrong
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.expensive_after(1)
 @pytest.mark.parametrize("line", LINES, ids=lambda line: next(iter(json.loads(line)))[:40])
 def test_expression_matches_recorded_results(ours: Z4Runner, line: str) -> None:
     responses = json.loads(line)

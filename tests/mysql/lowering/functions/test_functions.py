@@ -50,7 +50,7 @@ def assert_same_result(ours: Z4Runner, found: str | int | None, expected: str | 
     return same(found.encode(), expected.encode(), Kind.DOUBLE)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.expensive_after(1)
 @pytest.mark.parametrize("line", LINES, ids=lambda line: json.loads(line)["form"][:40])
 def test_function_matches_recorded_results_and_warnings(ours: Z4Runner, line: str) -> None:
     case = json.loads(line)

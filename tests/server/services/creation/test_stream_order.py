@@ -12,7 +12,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
-pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_follower_delay]
 
 SAME_TIME = {"seconds": 4_000_000_000}
 """The delivery time of all tasks, so that their IDs sort in the order of their creation."""

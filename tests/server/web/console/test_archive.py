@@ -10,7 +10,7 @@ from tests.sql_queries import query
 from tests.system.support.archives import NAMESPACE, archive_three_tasks, start_peer
 from z4sql.client import Client
 
-pytestmark = [pytest.mark.system, needs_chromium]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, needs_chromium]
 
 
 def test_find_and_task_page_fall_back_to_the_archive(tmp_path: Path) -> None:

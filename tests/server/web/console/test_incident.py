@@ -34,7 +34,7 @@ from tests.waiting import wait_for
 from z4sql.client import Task
 from z4sql.testing import TestCluster
 
-pytestmark = [pytest.mark.system, needs_chromium]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, needs_chromium]
 CELERY_WORKER = ["celery", "-A", "incident:celery", "worker", "-P", "solo", "--without-mingle"]
 TYPED_WORKER = ["z4-worker", "incident:app"]
 
@@ -121,6 +121,7 @@ def open_task(page: Page, argument: str, name: str) -> None:
     expect(title(page)).to_have_text(name)
 
 
+@pytest.mark.essential
 def test_find_searches_the_arguments_of_typed_celery_and_django_tasks(page: Page) -> None:
     for text, names in {
         "Ada@Example.com": ["shop.send_welcome", "shop.sign_up"],
@@ -273,6 +274,7 @@ def visit_views(page: Page) -> Iterator[str]:
     yield "namespace"
 
 
+@pytest.mark.essential
 def test_every_view_escapes_markup_and_offers_sql_that_runs(page: Page, incident: Incident) -> None:
     addresses = set()
     for name in visit_views(page):

@@ -9,7 +9,7 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
-pytestmark = [pytest.mark.system, needs_chromium]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, needs_chromium]
 
 
 def test_overview_of_an_empty_cluster_shows_that_its_first_create_was_rejected() -> None:

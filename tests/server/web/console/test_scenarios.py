@@ -75,6 +75,7 @@ from z4sql.proto.fields import HOLD_KEY
 
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.expensive,
     needs_chromium,
     pytest.mark.real_timers("election"),
 ]

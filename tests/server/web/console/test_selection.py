@@ -47,7 +47,7 @@ from tests.server.web.console.secured import (  # noqa: F401
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import NewTask, Task, Worker
 
-pytestmark = [pytest.mark.system, needs_chromium, pytest.mark.real_timers("election")]
+pytestmark = [pytest.mark.system, pytest.mark.expensive, needs_chromium, pytest.mark.real_timers("election")]
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
 KIM = "kim@example.com"

@@ -101,7 +101,7 @@ class ClockSteps:
         return np.where(monotonic_times_us == NONE, monotonic_times_us, converted_us)
 
     def read_times(self, stored: Header) -> Header:
-        """Return a header that has the timestamps of `stored` in wall-clock time. Do not modify it."""
+        """Return `stored` if the clock was never changed, and otherwise a copy with wall-clock times."""
         if not self._starts_us:
             return stored
 

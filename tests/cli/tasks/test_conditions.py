@@ -237,3 +237,11 @@ def test_group_flag_says_that_it_means_fingerprint(client):
     create(client, "alias")
     result = run_cli("z4t", "task", "list", "alias", "--group", "0123456789abcdef")
     assert result.returncode == 0 and "--group means --fingerprint" in result.stderr
+
+
+def test_errors_speak_of_the_condition_and_not_of_its_query(client):
+    create(client, "advice")
+    assert "without LIMIT" in run("task list", "advice", "TRUE LIMIT 1").stderr
+
+    result = run("task list", "advice", "JSON_EXTRACT(metadata, '$.user') = 7")
+    assert result.stderr.endswith("Suggested condition: metadata->>'$.user' = 7\n")

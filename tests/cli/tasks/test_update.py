@@ -150,3 +150,16 @@ def test_produce_does_not_replace_an_exported_task_and_counts_other_replacements
     assert export(cluster, "replace")[0]["payload"] == "old"
 
     assert run("produce", [line] * 3, "-ns", "copy").stdout == "1 task created, 2 replaced\n"
+
+
+def test_edit_of_another_field_is_reported_although_the_content_is_already_stored(cluster, run):
+    (line,) = export(cluster, "again", 1)
+    line["payload"] = "new"
+    assert run("task update", [line]).returncode == 0
+
+    result = run("task update", [line | {"deliver_at": "2030-01-01T00:00:00Z"}])
+    assert (result.returncode, result.stdout) == (5, "0 tasks updated, 1 outdated\n")
+    assert "deliver_at" in result.stderr
+
+    result = run("task update", [line | {"cents": 1}])
+    assert "unknown field 'cents'; known: payload, payload_base64, metadata\n" in result.stderr

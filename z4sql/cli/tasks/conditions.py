@@ -20,6 +20,11 @@ _QUERY_TIMEOUT_S: Final = 600.0
 """The default time to wait for a query. The peer's statement timeout is usually shorter."""
 _RETRY_INTERVAL_S: Final = 0.2
 _ID_LENGTH: Final = 26
+_SYNTAX_ERROR: Final = 1064
+_SUGGESTED_QUERY: Final = re.compile(
+    r"Suggested query: (?:EXPLAIN )?SELECT 1 FROM all_tasks WHERE (.*)\sLIMIT 0$", re.DOTALL
+)
+"""Matches the peer's correction of the query that checks a condition."""
 
 # A response has few rows, so each row holds all tasks of one namespace and state. Unlike GROUP_CONCAT,
 # JSON_ARRAYAGG never truncates. The namespace is compared as bytes, because SQL ignores trailing spaces.
@@ -121,7 +126,10 @@ def _query(options: argparse.Namespace, query: str, *params: str) -> dict[str, A
     if "rows" not in result:
         # SQLSTATE class 42 covers syntax errors and unknown names.
         code = USAGE if result.get("state", "").startswith("42") else FAILED
-        raise CommandError(f"--where: {result['message']}", code)
+        message = _SUGGESTED_QUERY.sub(r"Suggested condition: \1", result["message"])
+        if result.get("code") == _SYNTAX_ERROR:
+            message = f"the condition must be one expression, without LIMIT or ORDER BY. {message}"
+        raise CommandError(f"--where: {message}", code)
     return result
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext, suppress
 from datetime import datetime, timedelta
 from decimal import Decimal, InvalidOperation
@@ -139,12 +139,12 @@ def _build_task(fields: dict[str, object], namespace: str | None, now: datetime)
     )
 
 
-def check_field_names(fields: dict[str, object]) -> None:
-    """Raise `ValueError` for the first unknown field, and suggest a correction."""
+def check_field_names(fields: dict[str, object], editable: Collection[str] = FIELDS) -> None:
+    """Raise `ValueError` for the first unknown field, and suggest one of the `editable` ones."""
     for name in fields:
         if name not in FIELDS and name not in _OUTPUT_ONLY_FIELDS:
-            similar = find_similar(name, FIELDS)
-            hint = f"did you mean {similar!r}?" if similar else f"known: {', '.join(FIELDS)}"
+            similar = find_similar(name, editable)
+            hint = f"did you mean {similar!r}?" if similar else f"known: {', '.join(editable)}"
             raise ValueError(f"unknown field {name!r}; {hint}")
 
 

@@ -30,8 +30,10 @@ from z4sql.times import format_count
 _MAX_IN_FLIGHT: Final = 128
 _TIMEOUT_S: Final = 30.0
 _PAYLOAD_FIELDS: Final = ("payload", "payload_base64")
-_UNCOMPARED_FIELDS: Final = frozenset({"id", "metadata", *_PAYLOAD_FIELDS, "after_batch_size"})
-"""The last of these describes a batch, so it can change although the task does not."""
+_UNCOMPARED_FIELDS: Final = frozenset(
+    {"id", "metadata", *_PAYLOAD_FIELDS, "etag", "events", "after_batch_size"}
+)
+"""An update itself changes the etag and the events. The size of a batch can change without its callback."""
 
 
 class _Line(NamedTuple):
@@ -177,7 +179,7 @@ class _Updater:
 
 def _identify(fields: dict[str, Any], options: argparse.Namespace) -> tuple[str, str]:
     """Return the namespace and the ID of a line's task, or raise `ValueError`."""
-    check_field_names(fields)
+    check_field_names(fields, (*_PAYLOAD_FIELDS, "metadata"))
     for name in ("namespace", "id", "etag"):
         if not isinstance(fields.get(name), str) or not fields[name]:
             raise ValueError(f"{name}: is required, and must be the string that z4t export wrote")
@@ -195,21 +197,26 @@ def _find_changes(fields: dict[str, Any], task: Task) -> dict[str, Any]:
 
     Raises:
         ValueError: The line has an edit that cannot be stored.
-        _Outdated: The content differs, and the task has changed since the export or is not waiting.
+        _Outdated: The line differs from a task that has changed since the export, or is not waiting.
     """
     changes = {name: value for name, value in _read_content(fields).items() if value != getattr(task, name)}
 
-    # Only the exported version of the task shows which of the other fields were edited.
     is_exported_version = fields["etag"] == task.etag
-    if is_exported_version:
-        stored = task_json(task, with_payload=False, with_events="events" in fields)
-        for name, value in fields.items():
-            if name not in _UNCOMPARED_FIELDS and not _is_same(name, value, stored.get(name)):
-                raise ValueError(f"{name}: cannot be changed. Edit only payload and metadata")
+    is_waiting = task.state in CHANGEABLE_STATES["update"]
+    stored = task_json(task, with_payload=False)
+    for name, value in fields.items():
+        if name in _UNCOMPARED_FIELDS or _is_same(name, value, stored.get(name)):
+            continue
+
+        # Only the exported version of the task shows whether the line or the task was changed.
+        if is_exported_version:
+            raise ValueError(f"{name}: cannot be changed. Edit only payload and metadata")
+        if is_waiting:
+            raise _Outdated(f"the task has changed since the export, and has another {name}. Export it again")
 
     if not changes:
         return changes
-    if task.state not in CHANGEABLE_STATES["update"]:
+    if not is_waiting:
         raise _Outdated(f"the task is {task.state}")
     if not is_exported_version:
         raise _Outdated("the task has changed since the export. Export it again")

@@ -315,6 +315,10 @@ def test_task_that_was_started_early_is_rejected_with_those_that_follow_it(clust
         running.ack()
     client.namespaces.delete(name)
 
+    preview = restore(name, "--dry-run")
+    assert preview.returncode == 1 and ": next_attempt_at: " in preview.stderr
+    assert not list(Path().glob("not-restored-*"))
+
     result = restore(name) if method == "restore" else run_cli("z4t", "produce", "tasks.jsonl")
     assert result.returncode == 1
     assert all(f": {field}: " in result.stderr for field in ("next_attempt_at", "group", "after_batch"))

@@ -178,10 +178,14 @@ def _merge_origin(task: NewTask, metadata_text: bytes) -> bytes:
 def _check_batch_size(task: NewTask, count_members: CountMembers) -> None:
     """Raise `InvalidTask` if the copy of a callback would wait for other members than its original."""
     size = count_members(task.namespace, task.after_batch, task.scope)
-    if size != task.after_batch_size:
-        raise InvalidTask(
-            "after_batch_size",
-            f"is {task.after_batch_size}, but the size of batch {task.after_batch!r} is {size}, including "
-            "finished and deleted members. The callback would receive other counts than its original. "
-            "Remove the field to accept that",
-        )
+    if size == task.after_batch_size:
+        return
+
+    remedy = "Remove the field to accept that"
+    if size > task.after_batch_size:
+        remedy += ". If the originals were purged, copy all members and the callback under a new batch name"
+    raise InvalidTask(
+        "after_batch_size",
+        f"is {task.after_batch_size}, but the size of batch {task.after_batch!r} is {size}, including "
+        f"finished and deleted members. The callback would receive other counts than its original. {remedy}",
+    )

@@ -228,6 +228,8 @@ async def _disable(options: argparse.Namespace, connection: GrpcConnection) -> i
             if await records.end(namespace, location, partial(_try_to_publish, options)):
                 has_stopped = True
                 print(f"stopped archiving {namespace!r}", flush=True)
+            elif namespace in options.names:
+                print(f"z4 archive: {namespace!r} is not archived", file=sys.stderr, flush=True)
         except ArchiveError as problem:
             has_skipped = True
             print(f"z4 archive: {problem}", file=sys.stderr, flush=True)

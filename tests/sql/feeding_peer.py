@@ -67,7 +67,9 @@ class FeedingPeer:
 async def sql_process(folder: Path, **options: Any) -> AsyncIterator[tuple[FeedingPeer, SqlSupervisor]]:
     """Run a minimal peer and its SQL process, and yield both once the process accepts clients."""
     machine = open_machine(folder / "state", offset_us=0)
-    peer = FeedingPeer(machine)
+    # A leader's log starts with this entry, without which no read can be confirmed.
+    peer = FeedingPeer(machine, [Entry(Term(1), Index(1), EntryKind.NOOP, b"")])
+    machine.apply(peer.log)
     peer.feed = ChangeFeed(peer, folder / "feed", folder / "sql")
     await peer.feed.start()
     supervisor = SqlSupervisor(ProcessOptions(folder / "feed", **options))

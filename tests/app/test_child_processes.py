@@ -22,7 +22,7 @@ from tests.servers import run_postgresql
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 TYPED, DJANGO = (*COMMAND, "connected"), (str(HOSTED / "manage.py"), "z4_worker", "--processes")
 STAGED = (*COMMAND, "staged", "--concurrency=1")

@@ -15,7 +15,7 @@ from tests.app.hosting import COMMAND, HOSTED, Host
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 HOSTS = [
     *(f"{api} {kind}" for api in ("typed", "django") for kind in ("function", "coroutine", "process")),

@@ -20,7 +20,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import TaskFailed
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 pytest.importorskip("psycopg_pool")
 
 DJANGO, TYPED = ("django", "z4_worker"), ("z4sql.app", "jobs")

@@ -6,7 +6,7 @@ import pytest
 
 from tests.mysql.reference.comparison import MySqlRunner, Z4Runner, rows_of_corpus
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 ROWS = rows_of_corpus(200)[:30]
 VALUES = (

@@ -18,7 +18,7 @@ from tests.raftcore.host.led_host import config_of, led
 from tests.raftcore.host.peers import Peer, assert_same_state, form, propose
 from tests.waiting import HANG_TIMEOUT_S, until
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
 async def send_request(peer: Peer, method: str, request: bytes) -> bytes:

@@ -11,7 +11,7 @@ import pytest
 from tests.raftcore.host.peers import CallFailed, Peer, leader_of
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 SETTINGS = {
     "state_sync_interval_s": 0.1,

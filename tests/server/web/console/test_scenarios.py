@@ -690,7 +690,7 @@ def test_settings_that_a_deploy_undoes_are_marked(
         assert len(edit(page, name)) == count, name
         press(page, "Close")
     assert edit(page, "coded.some") == ["Attempt timeout"]
-    page.get_by_label("Attempt timeout").fill("7000")
+    page.get_by_label("Attempt timeout").fill("7s")
     page.get_by_label("Max attempts").fill("7")
     press(page, "Save")
     expect(page.get_by_role("status")).to_contain_text("Saved")

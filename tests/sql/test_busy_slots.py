@@ -135,7 +135,7 @@ async def test_user_can_log_in_and_kill_a_query_while_all_slots_are_busy(port: i
     assert await run_sql(port, "SET sql_mode = CONCAT(@@sql_mode, ',ANSI_QUOTES')", "SHOW TABLES")
 
     with pytest.raises(pymysql.MySQLError) as timed_out:
-        await run_sql(port, "SET max_execution_time = 200", COUNT)
+        await run_sql(port, "SET max_execution_time = 200, z4_consistency = 'local'", COUNT)
     code, message = timed_out.value.args
     assert code == ErrorCode.QUERY_TIMEOUT
     assert "SHOW PROCESSLIST" in message

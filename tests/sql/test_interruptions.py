@@ -205,7 +205,8 @@ def test_abandoned_queries_release_their_slots(port: int) -> None:
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
 def test_query_times_out_and_connection_stays_usable(port: int, stage: str) -> None:
     with connected(port) as connection:
-        one(connection, "SET max_execution_time = 100")
+        # On a slow machine, the time would otherwise run out while the query waits for its confirmation.
+        one(connection, "SET max_execution_time = 100, z4_consistency = 'local'")
         with pytest.raises(pymysql.err.OperationalError) as ended:
             one(connection, SLOW[stage])
         assert ended.value.args[0] == 3024

@@ -15,13 +15,13 @@ from deltalake import DeltaTable
 from deltalake.exceptions import CommitFailedError
 
 from z4sql.archive import delta
-from z4sql.archive.conditions import RowCondition
 from z4sql.archive.delta import DeltaDestination
 from z4sql.archive.destination import ArchiveError
 from z4sql.archive.parquet import ParquetWriter
 from z4sql.archive.paths import format_folder_name
 from z4sql.client import Task
 from z4sql.proto import z4_pb2 as pb
+from z4sql.sql.archive_conditions import RowCondition
 
 PAST = datetime(2020, 1, 1, 12, 0, 0, 999_999, UTC)
 LATEST = datetime(9999, 12, 31, 23, 59, 59, 999_999, UTC)

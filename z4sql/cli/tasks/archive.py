@@ -152,7 +152,7 @@ def _erase(options: argparse.Namespace) -> int:
         )
 
     # This needs the optional package deltalake, whose absence `_open_destination` has reported.
-    from z4sql.archive.conditions import RowCondition
+    from z4sql.sql.archive_conditions import RowCondition
 
     condition = RowCondition(options.erase)
     unknown_names = set(options.names)

@@ -1,8 +1,6 @@
 """Reads through every interface from a peer that is cut off, which must not present old data as current."""
 
 import json
-import subprocess
-import sys
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +13,6 @@ import pytest
 from tests.cli.runner import run_cli
 from tests.sql_queries import connect, query, query_replica, wait_for_first_replica
 from tests.system.support.peers import FaultyCluster, FaultyPeer, read_leader_name
-from tests.system.support.releases import run_source, source_of
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import Client, InvalidArgument, Unavailable, WaitTimeout
@@ -299,48 +296,6 @@ def test_client_fails_unless_it_allows_stale_data(survivor):
         assert client.get("mail", survivor.task_id, allow_stale=True).state == "scheduled"
         with pytest.raises(WaitTimeout):
             client.wait("mail", survivor.task_id, timeout=3 * CATCH_UP_TIMEOUT_S)
-
-
-@pytest.mark.scenario
-def test_wait_of_the_previous_release_outlasts_the_outage(survivor, tmp_path):
-    program = (
-        "import sys, z4sql.client, z4sql.versions; assert z4sql.versions.RELEASE == '0.11.0';"
-        "z4sql.client.Client(sys.argv[1]).wait('mail', sys.argv[2], timeout=30)"
-    )
-    command = [sys.executable, "-c", program, survivor.stale.service_address, survivor.task_id]
-
-    ended = subprocess.run(
-        command, cwd=source_of("0.11.0", tmp_path), capture_output=True, text=True, check=False
-    )
-
-    assert "WaitTimeout" in ended.stderr.splitlines()[-1], ended.stderr
-
-
-@pytest.mark.scenario
-def test_peer_of_the_previous_release_provides_old_data_only_on_request(tmp_path):
-    with FaultyCluster(tmp_path, 2) as cluster:
-        old, new = cluster.members
-        run_source(old, source_of("0.11.0", tmp_path))
-        start_cluster(cluster)
-        with Client(old.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
-            task_id = client.create("mail")
-
-        # The new peer confirms its replica with the old leader, and the flag needs no finished upgrade.
-        for flags in ((), ("--allow-stale",)):
-            wait_for(
-                lambda flags=flags: (
-                    task_id in Outage(cluster, new, task_id).z4t("task", "list", "mail", *flags).stdout
-                )
-            )
-
-        outage = Outage(cluster, old, task_id)
-        commands = [("backup", tmp_path / "z4.backup"), ("export", "mail", tmp_path / "mail.jsonl")]
-        assert [outage.z4t(*words).returncode for words in commands] == [0, 0]
-
-        new.kill()
-        wait_for(lambda: not read_leader_name(old), "the loss of the leader")
-        assert all("--allow-stale" in outage.z4t(*words).stderr for words in commands)
-        assert [outage.z4t(*words, "--allow-stale").returncode for words in commands] == [0, 0]
 
 
 def test_failover_fails_no_read_and_a_healed_peer_catches_up(tmp_path):

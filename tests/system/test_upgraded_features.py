@@ -16,6 +16,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from tests.git_history import PREVIOUS
 from tests.metrics import read_metrics
 from tests.sql_queries import query_replica
 from tests.system.support.long_tasks import LEASE_S, call, read_first_index, run_python_worker
@@ -46,7 +47,7 @@ from z4sql.model import BatchResult
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.tasks.formats.keys import SEQUENCE_BITS
-from z4sql.versions import NEWEST, PREVIOUS, RELEASE
+from z4sql.versions import NEWEST, RELEASE
 
 pytestmark = [pytest.mark.real_reconnect_timeout, pytest.mark.real_timers]
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.git_history import PREVIOUS
 from tests.system.support.ledger_run import FAULTS, judge
 from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
 from tests.system.support.releases import (
@@ -28,7 +29,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.client import Client, Worker
-from z4sql.versions import NEWEST, PREVIOUS, RELEASE
+from z4sql.versions import NEWEST, RELEASE
 
 pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.failover, pytest.mark.real_timers]
 

@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 
 from raftcore.core.codec import decode_group
 from raftcore.core.types import EntryKind
+from tests.git_history import PREVIOUS
 from tests.samples import more_seeds
 from tests.system.support.releases import LAST, source_of
 from tests.tasks.random_log import RandomLog
@@ -26,7 +27,6 @@ from tests.tasks.task_log import opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats import runs
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.versions import PREVIOUS
 
 pytestmark = [pytest.mark.system, pytest.mark.expensive]
 

@@ -204,19 +204,13 @@ def invalid(field: str, problem: str) -> CallError:
     return CallError(StatusCode.INVALID_ARGUMENT, f"{field}: {problem}", reason="INVALID_FIELD", field=field)
 
 
-def upgrade_incomplete(missing: str, field: str = "") -> CallError:
-    """Return the error for a feature that is unavailable until all members are upgraded.
-
-    Args:
-        missing: The start of the message, such as ``cannot call PATH``.
-        field: The request field that needs the upgrade, if any.
-    """
+def upgrade_incomplete(path: str) -> CallError:
+    """Return the error for the RPC `path`, which the release of the leader does not have."""
     return CallError(
         StatusCode.FAILED_PRECONDITION,
-        f"{missing} until all members have been upgraded to this release. Run `z4t status` to see their "
-        "versions",
+        f"cannot call {path} until all members have been upgraded to this release. Run `z4t status` to see "
+        "their versions",
         reason="UPGRADE_INCOMPLETE",
-        field=field,
     )
 
 

@@ -416,7 +416,7 @@ class Forwarding:
             response: bytes = await call(data, timeout=left_s, metadata=((FORWARDED, "1"), *metadata))
         except grpc.aio.AioRpcError as error:
             if error.code() is StatusCode.UNIMPLEMENTED:
-                raise upgrade_incomplete(f"cannot call {path}") from None
+                raise upgrade_incomplete(path) from None
             raise CallError.from_forwarded(error) from None
         return LeaderResponse(response, leader.service_address)
 

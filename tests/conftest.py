@@ -45,6 +45,7 @@ settings.load_profile("any machine")
 # Hypothesis also draws the literals of all imported modules, and has no setting to prevent that. A seed would
 # then generate other examples in a replay, and after any change of the code.
 providers._get_local_constants = Constants
+providers._get_imported_constants = lambda _modules: Constants()
 
 pytest_plugins = ["tests.leaks"]
 

@@ -375,7 +375,7 @@ def test_prepared_task_is_validated_at_once_and_unaffected_by_later_changes() ->
 @pytest.mark.system
 async def test_incompatible_and_unserved_tasks_are_visible_in_sql_and_alerts() -> None:
     guide = (Path(__file__).parents[2] / "docs/how-to/deploy-task-code.md").read_text()
-    with_parameter, incompatible, unserved = re.findall(r"```sql\n(.*?)```", guide, re.DOTALL)
+    incompatible, unserved = re.findall(r"```sql\n(.*?)```", guide, re.DOTALL)
     with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
         app, client = App("shop", cluster.address), cluster.client
 
@@ -398,7 +398,6 @@ async def test_incompatible_and_unserved_tasks_are_visible_in_sql_and_alerts() -
 
         client.create("shop.greet", payload=b'{"language": "de"}')
         client.create("shop.greet", payload=b"{}", delay=timedelta(days=30))
-        await until(lambda: str(query(with_parameter)).startswith("((1, datetime"), "the parameter's task")
         client.create("shop.removed", delay=timedelta(days=30))
         client.create("polled.job", delay=timedelta(days=30))
         client.schedules.set("shop.scheduled", cron="0 3 1 1 *")

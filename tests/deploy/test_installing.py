@@ -28,7 +28,7 @@ EXTRAS = {
     "z4sql/archive/delta.py": {"deltalake"},
     "z4sql/client/serialization": {"pydantic_core"},  # pydantic pins its version.
     "z4sql/client/workers/django_connections.py": {"asgiref", "django"},
-    "z4sql/contrib/celery": {"celery", "greenlet", "kombu"},
+    "z4sql/contrib/celery": {"billiard", "celery", "greenlet", "kombu"},  # Celery requires billiard.
     "z4sql/contrib/kombu_scheme.py": {"kombu"},
     "z4sql/contrib/django": {"asgiref", "django", "django_tasks"},
 }

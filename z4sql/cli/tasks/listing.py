@@ -24,6 +24,7 @@ from z4sql.cli.base.parser import (
 )
 from z4sql.cli.tasks.lookup import check_namespace_exists, list_namespaces
 from z4sql.patterns import WILDCARD, is_pattern, matches_pattern
+from z4sql.proto.fields import get_task_name
 from z4sql.task_json import task_json
 from z4sql.times import format_relative
 
@@ -207,7 +208,7 @@ def _print_dead_tasks(tasks: Iterable[Task], pattern: str) -> int:
 
 def _format_dead_task(task: Task, now: datetime) -> dict[str, str]:
     """Return the cells of a dead task by their titles. A name that equals the namespace is omitted."""
-    name = task.metadata.get("task", "")
+    name = get_task_name(task.namespace, task.metadata)
 
     return {
         "ID": task.id,

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from z4sql.arguments import read_arguments, summarize_arguments
 from z4sql.proto.failures import ErrorKind
+from z4sql.proto.fields import get_task_name
 from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.server.diagnostics.attempts import find_sleep
 from z4sql.server.diagnostics.evidence import Evidence, OpenLease
@@ -32,7 +33,7 @@ def name_task(task: Task, *, with_arguments: bool = False) -> str:
 
     name = task.metadata.get("task", "")
     if arguments:
-        name = f"{name or task.namespace}({arguments})"
+        name = f"{get_task_name(task.namespace, task.metadata)}({arguments})"
 
     reference = f"task {task.id} of {task.namespace!r}"
     return f"{name}, {reference}" if name else reference

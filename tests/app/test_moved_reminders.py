@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.app.workers import working
-from tests.sql_cluster import cluster, query_dicts  # noqa: F401 - a fixture
+from tests.clusters import query_dicts, sql_peer  # noqa: F401
 from tests.waiting import until
 from z4sql.app import App
 from z4sql.client import Dead, InvalidArgument, current_attempt
@@ -43,7 +43,7 @@ def test_captured_reminder_is_not_retried_after_its_replacement(ending: str, sta
 
 @pytest.mark.system
 async def test_replaced_reminder_is_canceled_after_its_attempt_and_sql_shows_why(
-    cluster: TestCluster,  # noqa: F811
+    cluster: TestCluster,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("Z4_ENDPOINT", cluster.address)
@@ -62,7 +62,7 @@ async def test_replaced_reminder_is_canceled_after_its_attempt_and_sql_shows_why
 
 
 @pytest.mark.system
-def test_reschedule_past_the_expiry_is_rejected(cluster: TestCluster) -> None:  # noqa: F811
+def test_reschedule_past_the_expiry_is_rejected(cluster: TestCluster) -> None:
     client, now = cluster.client, datetime.now(UTC)
     task_id = client.create("visits", deliver_at=now + 30 * DAY, expire_at=now + 31 * DAY)
     before = client.get("visits", task_id)

@@ -6,14 +6,14 @@ import asyncio
 import signal
 import threading
 from collections import Counter
-from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from tests.clusters import three_peers  # noqa: F401
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess
 from z4sql.client import AsyncClient, Client, NewTask, Outcome, Task, Worker
 from z4sql.client.transports import grpc as grpc_transport
 
@@ -23,13 +23,6 @@ pytestmark = [
     pytest.mark.failover,
     pytest.mark.real_reconnect_timeout,
 ]
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("failover"), free_ports(3), sql=False) as formed:
-        formed.form()
-        yield formed
 
 
 def addresses(cluster: LocalCluster) -> list[str]:

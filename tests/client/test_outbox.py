@@ -16,6 +16,7 @@ import psycopg
 import pytest
 
 from tests.client.killed_relay import RELAY, STEPS, load, run
+from tests.clusters import own_peer  # noqa: F401
 from tests.samples import first_seed, more_seeds
 from tests.servers import run_postgresql
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -39,12 +40,6 @@ def address() -> Iterator[str]:
         with psycopg.connect(found, autocommit=True) as database:
             database.execute(RELAY.with_name("outbox.sql").read_bytes())
         yield found
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(sql=False) as started:
-        yield started
 
 
 def start_relay(address: str, cluster: TestCluster, last_step: int | None = None) -> ForkServerProcess:

@@ -17,6 +17,7 @@ import grpc
 import pymysql
 import pytest
 
+from tests.clusters import sql_peer  # noqa: F401
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import (
     AsyncClient,
@@ -38,12 +39,6 @@ from z4sql.testing import TestCluster
 pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 HOUR = timedelta(hours=1)
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
-        yield started
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from pathlib import Path
 import pyarrow.parquet
 import pytest
 
+from tests.clusters import query_dicts, run_z4t, sql_peer  # noqa: F401
 from tests.contrib.shop_workers import WHERE, run_shop_worker
-from tests.sql_cluster import cluster, query_dicts, run_z4t  # noqa: F401 - a fixture
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import InvalidArgument, Task
 from z4sql.testing import TestCluster
@@ -51,14 +51,14 @@ def check_onboarding(peer: TestCluster, namespace: str, path: Path, **options: o
     peer.client.delete(namespace, task_id)
 
 
-def test_typed_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Path) -> None:  # noqa: F811
+def test_typed_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Path) -> None:
     with run_shop_worker(cluster.address, *TYPED):
         for name in ("thread", "coroutine", "process"):
             payload = json.dumps({"path": str(tmp_path / name)}).encode()
             check_onboarding(cluster, f"steps.{name}", tmp_path / name, payload=payload)
 
 
-def test_step_costs_one_commit(cluster: TestCluster) -> None:  # noqa: F811
+def test_step_costs_one_commit(cluster: TestCluster) -> None:
     def count_commits(steps: int) -> int:
         before = cluster.client.cluster_info().commit_index
         task_id = cluster.client.create("steps.count", payload=json.dumps({"steps": steps}).encode())
@@ -71,7 +71,7 @@ def test_step_costs_one_commit(cluster: TestCluster) -> None:  # noqa: F811
     assert stepped - plain in range(19, 23)
 
 
-def test_django_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Path) -> None:  # noqa: F811
+def test_django_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Path) -> None:
     cluster.client.namespaces.set("django.default", min_backoff=0, max_backoff=0)
     with run_shop_worker(cluster.address, "django", "z4_worker", "--settings=settings"):
         for name in ("onboard", "onboard_async"):
@@ -80,7 +80,7 @@ def test_django_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: P
             check_onboarding(cluster, "django.default", tmp_path / name, metadata=metadata, payload=payload)
 
 
-def test_stored_steps_survive_a_kill_and_a_deploy(cluster: TestCluster, tmp_path: Path) -> None:  # noqa: F811
+def test_stored_steps_survive_a_kill_and_a_deploy(cluster: TestCluster, tmp_path: Path) -> None:
     paths = {f"steps.{name}": tmp_path / name for name in ("interrupted", "interrupted_process")}
     ids = {
         name: cluster.client.create(name, payload=json.dumps({"path": str(path)}).encode())
@@ -111,7 +111,7 @@ def test_stored_steps_survive_a_kill_and_a_deploy(cluster: TestCluster, tmp_path
 
 
 def test_steps_are_exported_and_a_redrive_can_discard_them(
-    cluster: TestCluster,  # noqa: F811
+    cluster: TestCluster,
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
 ) -> None:

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from kombu import pools
 
+from tests.clusters import sql_peer  # noqa: F401
 from tests.contrib.shop_workers import SHOP, run_shop_worker
-from tests.sql_cluster import cluster  # noqa: F401 - a fixture
 from tests.waiting import wait_for
 from z4sql.client import Client, Failure
 from z4sql.testing import TestCluster
@@ -42,7 +42,7 @@ def read_failures(client: Client, namespace: str) -> list[Failure]:
 
 
 def test_killed_process_stores_the_log_of_its_own_attempt_unless_it_is_encrypted(
-    cluster: TestCluster,  # noqa: F811
+    cluster: TestCluster,
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
 ) -> None:
@@ -71,7 +71,7 @@ def test_killed_process_stores_the_log_of_its_own_attempt_unless_it_is_encrypted
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_celery_task_that_times_out_stores_its_log(
-    cluster: TestCluster,  # noqa: F811
+    cluster: TestCluster,
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
     pool: str,

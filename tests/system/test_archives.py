@@ -11,7 +11,6 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -24,6 +23,7 @@ import pytest
 from deltalake import DeltaTable
 
 from tests.cli.runner import run_cli
+from tests.clusters import sql_peer  # noqa: F401
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.archive import archiver
 from z4sql.archive.archiver import Archiver
@@ -163,12 +163,6 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
         assert archived(tmp_path) == expected
         assert not list(tmp_path.rglob("*.part"))
         wait_for(lambda: not left(), "the deletion of the archived tasks")
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
-        yield started
 
 
 def finish(cluster: TestCluster, namespace: str, **options: Any) -> str:

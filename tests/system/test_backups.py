@@ -7,7 +7,6 @@ import ssl
 import subprocess
 import sys
 from argparse import Namespace
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -21,6 +20,7 @@ from raftcore.core.errors import DiskFull
 from raftcore.storage.base import Seed
 from raftcore.storage.log_store import RocksLogStore
 from tests.cli.runner import run_cli
+from tests.clusters import two_sql_peers  # noqa: F401
 from tests.metrics import read_metrics
 from tests.system.support.backups import restored
 from tests.system.support.clocked_server import ERRORS, ERRORS_FILE
@@ -78,13 +78,6 @@ def create_store(cluster: LocalCluster) -> str:
     created = run_cli("z4t", *words, "shard", "create", "sessions", "--replicas", "1")
     assert created.returncode == 0, created.stderr
     return created.stdout.removeprefix("sessions has replicas on ").strip()
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("original"), free_ports(2)) as cluster:
-        cluster.form()
-        yield cluster
 
 
 @pytest.mark.failover

@@ -5,13 +5,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.sql_cluster import cluster  # noqa: F401
+from tests.clusters import sql_peer  # noqa: F401
 from tests.sql_queries import connect, query
 
 pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
-def test_incremental_copy_of_many_namespaces_skips_no_task(cluster):  # noqa: F811
+def test_incremental_copy_of_many_namespaces_skips_no_task(cluster):
     choose = random.Random(1)
     names = [f"shop.{number}" for number in range(150)]
     created = {cluster.client.create(name) for name in names}
@@ -37,7 +37,7 @@ def test_incremental_copy_of_many_namespaces_skips_no_task(cluster):  # noqa: F8
     assert copied == created
 
 
-def test_empty_search_notes_what_it_has_not_searched(cluster):  # noqa: F811
+def test_empty_search_notes_what_it_has_not_searched(cluster):
     cluster.client.create("mail", metadata={"user": "ada"}, payload=b"to=bob")
     assert query(cluster.sql_port, "SELECT id FROM search WHERE value = 'ada'")
 

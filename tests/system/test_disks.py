@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.clusters import revived_peers  # noqa: F401
 from tests.samples import first_seed
 from tests.system.support.acknowledged import Ledger, Writer
 from tests.system.support.disks import LoopDisk, SmallDisk, newest_wal, truncate
@@ -23,13 +24,6 @@ def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
     with FaultyCluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.form()
         yield cluster
-
-
-@pytest.fixture
-def cluster(formed: FaultyCluster) -> FaultyCluster:
-    """Return the shared three-peer cluster, restarting any peer that an earlier test stopped."""
-    formed.revive()
-    return formed
 
 
 @pytest.mark.randomized

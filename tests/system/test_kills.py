@@ -13,6 +13,7 @@ import grpc
 import pytest
 
 from tests.cli.runner import run_cli
+from tests.clusters import revived_peers  # noqa: F401
 from tests.samples import first_seed
 from tests.system.support.acknowledged import Writer
 from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
@@ -32,13 +33,6 @@ def formed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
     with FaultyCluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.form()
         yield cluster
-
-
-@pytest.fixture
-def cluster(formed: FaultyCluster) -> FaultyCluster:
-    """Return the shared three-peer cluster, restarting any peer that an earlier test stopped."""
-    formed.revive()
-    return formed
 
 
 @dataclass(frozen=True)

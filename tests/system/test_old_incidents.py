@@ -2,16 +2,15 @@
 
 import re
 import shlex
-from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
 import pymysql
 import pytest
 
+from tests.clusters import sql_peer  # noqa: F401
 from tests.server.diagnostics.brevity import check_brevity
-from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.cli.dev.local_cluster import is_serving_sql
+from tests.waiting import wait_for
 from z4sql.cli.z4t import main
 from z4sql.client import NewTask
 from z4sql.client.consumer.leases import INTERRUPTED
@@ -20,13 +19,6 @@ from z4sql.testing import TestCluster
 pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("overdue", "outage")]
 
 DAY = timedelta(days=1)
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
-        wait_for(lambda: is_serving_sql(started.sql_port), "the SQL port")
-        yield started
 
 
 def query_at_cluster_time(

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pymysql
 import pytest
 
-from tests.sql_cluster import cluster, query_dicts  # noqa: F401 - a fixture
+from tests.clusters import query_dicts, sql_peer  # noqa: F401
 from z4sql.client import NewTask
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.testing import TestCluster
@@ -13,7 +13,7 @@ from z4sql.testing import TestCluster
 pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 
-def test_old_task_is_found_first_after_a_sleep_a_failure_and_a_redrive(cluster: TestCluster) -> None:  # noqa: F811
+def test_old_task_is_found_first_after_a_sleep_a_failure_and_a_redrive(cluster: TestCluster) -> None:
     client, metadata = cluster.client, {"user": "Ada@example.com"}
     client.create("renew", deliver_at=datetime.now(UTC) - timedelta(days=30), metadata=metadata)
     client.create_many([NewTask("audit", metadata=metadata)] * 10)
@@ -49,7 +49,7 @@ def test_old_task_is_found_first_after_a_sleep_a_failure_and_a_redrive(cluster: 
     check("dead", "card declined", "account closed")
 
 
-def test_statement_shows_every_stored_task_with_its_metadata_a_week_later(cluster: TestCluster) -> None:  # noqa: F811
+def test_statement_shows_every_stored_task_with_its_metadata_a_week_later(cluster: TestCluster) -> None:
     client, metadata = cluster.client, {"user": "bob"}
     client.create_many([NewTask("remind", delay=timedelta(days=60), metadata=metadata)] * 10)
     client.create("refund", payload=b"{}", metadata=metadata)

@@ -10,9 +10,9 @@ from subprocess import Popen
 
 import pytest
 
+from tests.clusters import sql_peer  # noqa: F401
 from tests.contrib.shop_workers import run_shop_worker
 from tests.server.diagnostics.brevity import check_brevity
-from tests.sql_cluster import cluster  # noqa: F401 - a fixture
 from tests.sql_queries import query
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.model import Task
@@ -63,7 +63,7 @@ class Queue:
 
 
 def test_crash_is_attributed_to_the_lost_worker_and_to_the_task_that_repeats_it(
-    cluster: TestCluster,  # noqa: F811
+    cluster: TestCluster,
     tmp_path: Path,
 ) -> None:
     queue = Queue(cluster, "crashes", tmp_path)
@@ -99,7 +99,7 @@ def test_crash_is_attributed_to_the_lost_worker_and_to_the_task_that_repeats_it(
 
 
 def test_buffered_task_and_the_alert_name_the_running_task(
-    cluster: TestCluster,  # noqa: F811
+    cluster: TestCluster,
     tmp_path: Path,
 ) -> None:
     queue = Queue(cluster, "busy", tmp_path)
@@ -121,7 +121,7 @@ def test_buffered_task_and_the_alert_name_the_running_task(
         assert message.startswith(f"long has a task, {slow}, that has been running for 16 min")
 
 
-def test_first_declaration_of_a_limit_is_not_a_change(cluster: TestCluster) -> None:  # noqa: F811
+def test_first_declaration_of_a_limit_is_not_a_change(cluster: TestCluster) -> None:
     client = cluster.client
     task_id = client.create("limited", limit_key="guest")
     sql = "SELECT explanation FROM all_tasks WHERE namespace = 'limited' AND id = %s"

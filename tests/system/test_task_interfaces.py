@@ -128,7 +128,6 @@ def query(peer, sql):
         connect(peer.ports.sql, USER, TOKEN) as connection,
         connection.cursor(pymysql.cursors.DictCursor) as cursor,
     ):
-        cursor.execute("SET z4_consistency = 'linearizable'")
         cursor.execute(sql)
         return list(cursor.fetchall())
 

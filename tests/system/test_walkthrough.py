@@ -5,7 +5,6 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ import pymysql
 import pytest
 
 from tests.cli.runner import run_cli
+from tests.clusters import three_sql_peers  # noqa: F401
 from tests.metrics import sample_metrics
 from tests.system.support.peers import info_of
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
@@ -27,13 +27,6 @@ from z4sql.versions import NEWEST, RELEASE
 pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers("election")]
 
 COUNT = "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '1970-01-01'"
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("cluster"), free_ports(3)) as formed:
-        formed.form()
-        yield formed
 
 
 def info(peer: PeerProcess) -> dict[str, object]:

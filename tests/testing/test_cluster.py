@@ -7,23 +7,17 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from tests.clusters import own_peer  # noqa: F401
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Outcome, Task, Worker
 from z4sql.testing import Clock, ClusterFailed, TestCluster
 
 pytestmark = pytest.mark.system
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(sql=False) as started:
-        yield started
 
 
 def test_advancing_the_clock_delivers_a_future_task_immediately(cluster: TestCluster) -> None:

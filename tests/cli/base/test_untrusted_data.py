@@ -4,13 +4,12 @@ import csv
 import io
 import json
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.waiting import HANG_TIMEOUT_S
+from tests.clusters import sql_peer  # noqa: F401
 from z4sql.cli import z4t
 from z4sql.cli.base.terminal import escape_controls
 from z4sql.testing import TestCluster
@@ -18,12 +17,6 @@ from z4sql.testing import TestCluster
 pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 HOSTILE = "\x1b]0;title\x07\x9b2J\x7f\r\u202e"
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
-        yield started
 
 
 class Terminal(io.BytesIO):

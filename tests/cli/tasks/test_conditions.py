@@ -29,7 +29,7 @@ LATER = datetime(2100, 1, 1, tzinfo=UTC)
 
 
 def query(peer, sql):
-    request = {"query": sql, "consistency": "linearizable"}
+    request = {"query": sql}
     headers = {"authorization": f"Bearer {TOKENS['root']}"}
     return send_http(peer.ports.service, "/v1/sql", request, headers).content.get("rows")
 

@@ -6,7 +6,7 @@ import asyncio
 import re
 import socket
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from functools import partial
@@ -15,6 +15,7 @@ import pytest
 
 from tests.api_errors import raises_api_error
 from tests.client.breaking_proxy import BreakingProxy, pin
+from tests.clusters import own_peer  # noqa: F401
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.client import (
     AsyncClient,
@@ -33,12 +34,6 @@ from z4sql.client.consumer.stream import ConsumeStream
 from z4sql.testing import TestCluster
 
 pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_reconnect_timeout]
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as started:
-        yield started
 
 
 @pytest.fixture

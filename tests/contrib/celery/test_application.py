@@ -18,6 +18,7 @@ import pytest
 from celery import Celery, chord, version_info
 from celery.result import AsyncResult
 
+from tests.clusters import sql_peer  # noqa: F401
 from tests.contrib.celery.application import (
     Shop,
     add,
@@ -44,12 +45,6 @@ from z4sql.contrib.celery.cluster import Cluster
 from z4sql.testing import TestCluster
 
 pytestmark = [pytest.mark.system, pytest.mark.expensive]
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster() as started:
-        yield started
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ import pytest
 from celery import chord, group
 from celery.result import AsyncResult
 
+from tests.clusters import own_peer  # noqa: F401
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import Shop, add, echo, read_lines, run_celery_worker
 from tests.contrib.celery.results import describe
@@ -27,13 +28,6 @@ from z4sql.testing import TestCluster
 pytestmark = [pytest.mark.system, pytest.mark.expensive]
 
 on_each_backend = pytest.mark.parametrize("backend", ["z4", "redis"], indirect=True)
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    """Provide a cluster whose clock the tests advance, so that the leases of a killed worker expire."""
-    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as started:
-        yield started
 
 
 @pytest.fixture

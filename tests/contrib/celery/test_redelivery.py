@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import kombu
 import pytest
 
+from tests.clusters import own_peer  # noqa: F401
 from tests.waiting import wait_for
 from z4sql.client import NewTask, Task
 from z4sql.client.errors import AccessDenied, Unavailable, Z4Error
@@ -75,12 +76,6 @@ class Broker:
             lambda: {task.state for task in self.cluster.client.list(self.namespace)} == {state},
             f"all tasks to be {state}",
         )
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(sql=False) as started:
-        yield started
 
 
 @pytest.fixture

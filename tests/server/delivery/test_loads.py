@@ -2,28 +2,21 @@
 
 import contextlib
 import time
-from collections.abc import Iterator
 from datetime import UTC, datetime
 
 import grpc
 import pymysql
 import pytest
 
+from tests.clusters import three_sql_peers  # noqa: F401
 from tests.metrics import read_metrics, sample_metrics
 from tests.server.delivery.streams import ConsumeCall, StuckConsumer
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
 
 pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_follower_delay]
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("loads"), free_ports(3)) as formed:
-        formed.form()
-        yield formed
 
 
 def create_many(channel: grpc.Channel, items: list[pb.CreateTaskRequest]) -> None:

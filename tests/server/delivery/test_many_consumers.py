@@ -4,14 +4,15 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
+from tests.clusters import three_peers  # noqa: F401
 from tests.metrics import read_metrics
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess
 from z4sql.client import AsyncClient
 
 # This process can be too busy to reconnect within the tests' short timeout, after which tasks are repeated.
@@ -19,13 +20,6 @@ pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_reconn
 
 CONSUMERS_PER_CLIENT = 50
 CREDIT = 4
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("many"), free_ports(3), sql=False) as formed:
-        formed.form()
-        yield formed
 
 
 def leader_of(cluster: LocalCluster) -> PeerProcess:

@@ -9,9 +9,9 @@ import httpx
 import pytest
 
 from tests.cli.runner import run_cli
+from tests.clusters import sql_peer  # noqa: F401
 from tests.metrics import read_metrics
 from tests.server.diagnostics.scenarios import read_scenarios
-from tests.sql_cluster import cluster  # noqa: F401
 from tests.sql_queries import query
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import NewTask
@@ -106,7 +106,7 @@ class Stage:
 
 
 @pytest.fixture(scope="module")
-def last_ids(cluster):  # noqa: F811
+def last_ids(cluster):
     """Stage all scenarios, and return the ID of each one's last task."""
     stages = {name: Stage(cluster, name) for name in SCENARIOS}
     remaining = {name: iter(scenario.steps) for name, scenario in SCENARIOS.items()}
@@ -180,7 +180,7 @@ def ask_views(peer, name):
 
 
 @pytest.mark.parametrize("name", SCENARIOS, ids=[scenario.title for scenario in SCENARIOS.values()])
-def test_all_views_show_the_facts(cluster, last_ids, name):  # noqa: F811
+def test_all_views_show_the_facts(cluster, last_ids, name):
     facts = dict(SCENARIOS[name].facts)
 
     # The metrics are sampled.
@@ -201,7 +201,7 @@ def test_all_views_show_the_facts(cluster, last_ids, name):  # noqa: F811
         assert blocked_by in query(cluster.sql_port, sql)[0][0]
 
 
-def test_duplicates_are_not_counted_as_created_and_an_empty_name_is_the_namespace(cluster):  # noqa: F811
+def test_duplicates_are_not_counted_as_created_and_an_empty_name_is_the_namespace(cluster):
     client = cluster.client
     later = {"delay": timedelta(days=1), "metadata": {"task": ""}}
     for _ in range(2):
@@ -216,7 +216,7 @@ def test_duplicates_are_not_counted_as_created_and_an_empty_name_is_the_namespac
     assert sum(pushed) == len(in_sql) == len(list(client.list("names", task_name="names"))) == 2
 
 
-def test_alerts_and_overview_show_the_facts(cluster, last_ids):  # noqa: F811
+def test_alerts_and_overview_show_the_facts(cluster, last_ids):
     def fetch_overview():
         overview = httpx.get(f"http://{cluster.address}/v1/overview", timeout=HANG_TIMEOUT_S).json()
         return overview["is_complete"] and overview

@@ -4,7 +4,6 @@ import json
 import os
 import re
 import socket
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -16,6 +15,7 @@ import httpx
 import pymysql
 import pytest
 
+from tests.clusters import sql_peer  # noqa: F401
 from tests.server.diagnostics.brevity import check_brevity
 from tests.sql_queries import query_replica, wait_for_first_replica
 from tests.system.support.releases import run_source, write_patch
@@ -52,13 +52,6 @@ def explain(port: int, namespace: str, task_id: str, user: str = "root", passwor
         password=password,
     )
     return check_brevity("\n".join(line for (line,) in rows))
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[TestCluster]:
-    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
-        wait_for(lambda: is_serving_sql(started.sql_port), "the SQL port")
-        yield started
 
 
 def finish(client: Client, namespace: str) -> None:

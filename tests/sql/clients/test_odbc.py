@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.sql_cluster import cluster  # noqa: F401
+from tests.clusters import sql_peer  # noqa: F401
 
 pyodbc = pytest.importorskip("pyodbc", exc_type=ImportError)
 pytestmark = [
@@ -20,7 +20,7 @@ SQL_NO_DATA = 100
 
 
 @pytest.fixture(scope="module")
-def settings(cluster):  # noqa: F811
+def settings(cluster):
     return f"DRIVER=MariaDB Unicode;SERVER=127.0.0.1;PORT={cluster.sql_port};DATABASE=z4;UID=root;PWD="
 
 

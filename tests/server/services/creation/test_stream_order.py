@@ -1,14 +1,15 @@
 """Tests that the creates of one stream keep their order through any peer and across leadership transfers."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from random import Random
 
 import grpc
 import pytest
 
+from tests.clusters import three_peers  # noqa: F401
 from tests.server.rpc.plain_calls import call
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -16,13 +17,6 @@ pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_follow
 
 SAME_TIME = {"seconds": 4_000_000_000}
 """The delivery time of all tasks, so that their IDs sort in the order of their creation."""
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("order"), free_ports(3), sql=False) as cluster:
-        cluster.form()
-        yield cluster
 
 
 def is_leader(channel: grpc.Channel, name: str) -> bool:

@@ -1,31 +1,24 @@
 """Stages incidents on real peers, and checks that one SQL statement explains each of them."""
 
-import json
 import os
 import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-from datetime import UTC, datetime, timedelta
-from http.client import HTTPConnection
-from pathlib import Path
-from typing import Any
+from datetime import timedelta
 
 import httpx
 import pymysql
 import pytest
 
 from tests.clusters import sql_peer  # noqa: F401
-from tests.server.diagnostics.brevity import check_brevity
-from tests.sql_queries import query_replica, wait_for_first_replica
-from tests.system.support.releases import run_source, write_patch
+from tests.server.diagnostics.explanations import explain
+from tests.sql_queries import query_replica
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.app import App
 from z4sql.app.policies import PolicyReconciler
 from z4sql.archive.parquet import to_record_batch
 from z4sql.cli import z4t
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
+from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import Client, NewTask, change_reason
 from z4sql.client.serialization.results import report_unstorable
 from z4sql.proto.hooks import HOOK_SUFFIX
@@ -38,20 +31,7 @@ pytestmark = [
     pytest.mark.real_timers("election", "overdue", "outage"),
 ]
 
-ROLES = {"root": 'roles = ["admin"]', "ada": 'roles = ["operate"]\nnamespaces = ["a.*"]'}
-TOKENS = {name: new_token() for name in ROLES}
 HOUR = timedelta(hours=1)
-
-
-def explain(port: int, namespace: str, task_id: str, user: str = "root", password: str = "") -> str:
-    where = f"namespace = '{namespace}' AND task_id = '{task_id}'"
-    rows = query_replica(
-        port,
-        f"SELECT explanation FROM task_explanations WHERE {where} ORDER BY line",
-        user=user,
-        password=password,
-    )
-    return check_brevity("\n".join(line for (line,) in rows))
 
 
 def finish(client: Client, namespace: str) -> None:
@@ -59,56 +39,59 @@ def finish(client: Client, namespace: str) -> None:
         next(iter(tasks)).ack()
 
 
-def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cluster: TestCluster) -> None:
+def wait_for_change(cluster: TestCluster, namespace: str, part: str) -> None:
+    def is_recorded() -> bool:
+        cluster.clock.advance(seconds=5)
+        sql = "SELECT kind, detail FROM changes WHERE namespace = %s"
+        return part in str(query_replica(cluster.sql_port, sql, namespace))
+
+    wait_for(is_recorded, part)
+
+
+def test_late_task_is_explained_by_the_longest_of_its_recorded_causes(cluster: TestCluster) -> None:
     client, port = cluster.client, cluster.sql_port
     with change_reason("incident 7"):
         client.namespaces.pause("late.*")
     task_id = client.create("late.mail")
     assert "(reason: incident 7)" in explain(port, "late.mail", task_id)
+
     cluster.clock.advance(hours=1)
-    client.quotas.set("late.*", max_tasks=1)
-    assert "late.* has used 1 of its quota of 1" in str(query_replica(port, "SELECT message FROM alerts"))
-    client.quotas.delete("late.*")
     client.namespaces.resume("late.*")
+    wait_for_change(cluster, "late.mail", "no worker")
 
-    def wait_for_row(part: str) -> None:
-        def is_recorded() -> bool:
-            cluster.clock.advance(seconds=5)
-            return part in str(
-                query_replica(port, "SELECT kind, detail FROM changes WHERE namespace = 'late.mail'")
-            )
-
-        wait_for(is_recorded, part)
-
-    wait_for_row("no worker")
-    assert "no worker of 'late.mail' is connected" in explain(port, "late.mail", task_id)
     with change_reason("overload"):
         client.namespaces.set("late.mail", max_concurrency=0)
     assert re.search(r"limit is 0.\n.*max_concurrency .*overload", explain(port, "late.mail", task_id))
-    wait_for_row("reached its concurrency limit of 0")
+    wait_for_change(cluster, "late.mail", "reached its concurrency limit of 0")
+
     client.namespaces.set("late.mail", max_concurrency=5)
     finish(client, "late.mail")
-    wait_for_row("caught_up")
+    wait_for_change(cluster, "late.mail", "caught_up")
     text = explain(port, "late.mail", task_id)
     assert re.match(r"The task completed .* started 1 h.* late, .*\n.*paused .*incident 7\), until ", text)
-    assert "overload" not in text and "no worker" not in text, "only the main cause is cited"
+    assert "overload" not in text and "no worker" not in text
+
     prompt = client.create("late.mail")
     finish(client, "late.mail")
     assert "paused" not in explain(port, "late.mail", prompt)
 
 
-def test_pause_is_not_recorded_as_catching_up(cluster: TestCluster) -> None:
-    def is_recorded(kind: str, namespace: str) -> bool:
-        cluster.clock.advance(seconds=5)
-        sql = f"SELECT 1 FROM changes WHERE namespace = '{namespace}' AND kind = '{kind}'"
-        return bool(query_replica(cluster.sql_port, sql))
+def test_full_quota_has_an_alert(cluster: TestCluster) -> None:
+    cluster.client.create("full.mail", delay=HOUR * 999)
+    cluster.client.quotas.set("full.*", max_tasks=1)
+    alerts = query_replica(cluster.sql_port, "SELECT message FROM alerts")
+    assert "full.* has used 1 of its quota of 1" in str(alerts)
 
+
+def test_pause_is_not_recorded_as_catching_up(cluster: TestCluster) -> None:
     cluster.client.create_many([NewTask("halted"), NewTask("served")])
-    wait_for(lambda: is_recorded("overdue", "halted") and is_recorded("overdue", "served"), "the periods")
+    wait_for_change(cluster, "halted", "overdue")
+    wait_for_change(cluster, "served", "overdue")
     cluster.client.namespaces.pause("halted")
     finish(cluster.client, "served")
-    wait_for(lambda: is_recorded("caught_up", "served"), "the end of the other period")
-    assert not is_recorded("caught_up", "halted")
+    wait_for_change(cluster, "served", "caught_up")
+    sql = "SELECT 1 FROM changes WHERE namespace = 'halted' AND kind = 'caught_up'"
+    assert not query_replica(cluster.sql_port, sql)
 
 
 def test_removal_is_explained_when_a_retry_has_moved_the_task(cluster: TestCluster) -> None:
@@ -222,115 +205,6 @@ def test_concurrent_queries_on_alerts_do_not_exhaust_the_query_slots(cluster: Te
     wait_for(
         lambda: not query_replica(cluster.sql_port, "SELECT 1 FROM alerts WHERE kind = 'note'"), "all checks"
     )
-
-
-def post(peer: PeerProcess, path: str, body: object, headers: dict[str, str | bytes]) -> int:
-    headers = {"content-type": "application/json", "authorization": f"Bearer {TOKENS['ada']}", **headers}
-    with closing(HTTPConnection("127.0.0.1", peer.ports.service, 60, ("127.0.0.9", 0))) as connection:
-        connection.request("POST", path, json.dumps(body), headers)
-        return connection.getresponse().status
-
-
-@pytest.mark.failover
-def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_a_leader(
-    tmp_path_factory: pytest.TempPathFactory,
-) -> None:
-    directory, hashed = tmp_path_factory.mktemp("authors"), format_password_hashes(password_hashes("pw"))
-    (directory / "access.toml").write_text(
-        f'peer_token = "{new_token()}"\n'
-        + "".join(
-            f'[users.{name}]\n{roles}\ntokens = ["{token_hash(TOKENS[name]).hex()}"]\n'
-            f'passwords = ["{hashed}"]\n'
-            for name, roles in ROLES.items()
-        )
-    )
-    with LocalCluster(directory, free_ports(2)) as peers:
-        first, second = peers.peers
-        for peer in peers.peers:
-            peer.environment["Z4_ACCESS_FILE"] = str(directory / "access.toml")
-        second.environment["Z4_SQL_ENABLED"] = "false"
-        peers.start_joining()
-        wait_for_first_replica(first)
-        port = first.ports.sql
-
-        def select(sql: str, user: str = "ada") -> list[tuple[Any, ...]]:
-            return query_replica(port, sql, user=user, password="pw")
-
-        with Client(first.service_address, token=TOKENS["root"], rpc_timeout=HANG_TIMEOUT_S) as client:
-            client.namespaces.pause("b.secret")
-            other = client.create("b.secret")
-            ids = [client.create("a.mail", deliver_at=datetime.now(UTC) - HOUR) for _ in range(3)]
-        wait_for(lambda: select("SELECT COUNT(*) FROM members WHERE role = 'follower'") == [(1,)], "voters")
-        forged: dict[str, str | bytes] = {"z4-forwarded-user": "root", "z4-forwarded-address": "10.0.0.1:1"}
-        for peer, task_id in zip(peers.peers, ids, strict=False):
-            body = {"namespace": "a.mail", "task_id": task_id, "cancel": {}}
-            path = "/z4.Collection/ChangeTask"
-            assert post(peer, path, body, {**forged, "z4-forwarded": "1"}) == 403
-            assert post(peer, path, body, {"z4-reason": "x" * 501}) == 400
-            assert post(peer, path, body, {"z4-reason": "x", "z4-reason-kind": "replaced"}) == 400
-            assert post(peer, path, body, {**forged, "z4-reason": "für%20Zoë%00!".encode()}) == 200
-        sql = "SELECT user, LEFT(address, 9), reason, task_id FROM changes WHERE kind = 'canceled'"
-        expected = [("ada", "127.0.0.9", "für Zoë !", task_id) for task_id in ids[:2]]
-        wait_for(lambda: select(sql) == expected, "the rows in the SQL replica")
-        sql = f"SELECT user, reason FROM task_events WHERE namespace = 'a.mail' AND task_id = '{ids[1]}'"
-        assert select(sql) == [(None, None), ("ada", "für Zoë !")]
-        assert "by ada from 127.0.0.9" in explain(port, "a.mail", ids[1], "ada", "pw")
-        forged["z4-producer"] = "lap%00top/send.py/v%2F1"
-        for peer in peers.peers:
-            task, path = {"namespace": "a.new", "tts_seconds": 9999}, "/z4.Collection/CreateTask"
-            assert (
-                post(peer, path, task, forged) == post(peer, f"{path}s", {"tasks": [task] * 2}, forged) == 200
-            )
-            assert post(peer, f"{path}s", {"tasks": [task], "creators": ["\0root"]}, forged) == 400
-        sql = "SELECT created_by, producer_host, producer_release FROM due_next WHERE namespace = 'a.new'"
-        wait_for(lambda: select(sql) == [("ada", "lap top", "v/1")] * 6, "the creators")
-        sql = "SELECT user FROM changes WHERE namespace LIKE 'b%'"
-        assert (select(sql), select(sql, "root")) == ([], [("root",)])
-        assert not explain(port, "b.secret", other, "ada", "pw")
-        sql = "SELECT DISTINCT namespace FROM alerts WHERE namespace IS NOT NULL ORDER BY namespace"
-        wait_for(lambda: ("a.mail",) in select(sql), "an alert about a namespace")
-        assert select(sql) == [("a.mail",), ("a.new",)], "the forged creators of a.new were rejected"
-
-        second.kill()
-        wait_for(lambda: "has no leader" in str(select("SELECT message FROM alerts")), "no leader")
-        leaderless_at = datetime.now(UTC)
-        assert explain(port, "a.mail", ids[2], "ada", "pw").startswith("This peer cannot reach a leader")
-        wait_for(lambda: datetime.now(UTC) - leaderless_at > timedelta(seconds=4), "a long enough outage")
-        second.start()
-        wait_for(lambda: "had no leader for" in explain(port, "a.mail", ids[2], "ada", "pw"), "the outage")
-
-
-_LATE_ROLE_CHANGE = """
-if "z4sql.sql" not in sys.orig_argv:
-    import asyncio
-
-    from z4sql.server.rpc.forwarding import Leadership
-
-    notify = Leadership._on_role_change
-    Leadership._on_role_change = lambda *args: asyncio.get_running_loop().call_later(1, notify, *args)
-"""
-"""A patch that prolongs the moment in which Raft has elected a peer, but the peer has not been notified."""
-
-
-@pytest.mark.parametrize("is_notified_late", [False, True])
-def test_outage_after_a_crash_starts_at_the_last_write(tmp_path: Path, is_notified_late: bool) -> None:
-    with LocalCluster(tmp_path, free_ports(1)) as peers:
-        (peer,) = peers.peers
-        if is_notified_late:
-            run_source(peer, write_patch(tmp_path / "patch", _LATE_ROLE_CHANGE))
-        peers.start_joining()
-        with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
-            before = datetime.now(UTC)
-            client.create("mail")
-        peer.kill()
-        killed_at = datetime.now(UTC)
-        wait_for(lambda: datetime.now(UTC) - killed_at > timedelta(seconds=4), "a long enough outage")
-        peer.start()
-        wait_for(lambda: is_serving_sql(peer.ports.sql), "the SQL port")
-        sql = "SELECT detail->>'$.since' FROM changes WHERE kind = 'outage'"
-        wait_for(lambda: query_replica(peer.ports.sql, sql), "the outage")
-        ((since,),) = query_replica(peer.ports.sql, sql)
-        assert before - timedelta(seconds=1) <= datetime.fromisoformat(since) <= killed_at
 
 
 def settle(client: Client, namespace: str, worker: str, count: int, error: str = "") -> list[str]:

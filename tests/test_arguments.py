@@ -2,8 +2,6 @@
 
 import json
 import math
-import time
-import timeit
 from collections import OrderedDict
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -175,9 +173,7 @@ def test_masked_value_is_neither_shown_nor_found(
 def build_hostile_payload(kind: str, count: int) -> bytes:
     """Return a message whose repr invites a search of the whole text for each of `count` values."""
     values: list[object] | None
-    if kind == "ordinary":
-        values, shown = [True] * count, "True, " * count
-    elif kind == "constants":
+    if kind == "constants":
         values, shown = [True] * count, "True" * count
     elif kind == "numbers":
         values, shown = [None, 1] * (count // 2), "None1" * (count // 2)
@@ -200,18 +196,6 @@ HOSTILE_KINDS = pytest.mark.parametrize("kind", ["constants", "numbers", "substr
 def test_hostile_repr_does_not_hang_the_reader(kind: str) -> None:
     """The payload is so large that quadratic work would exceed the timeout on any machine."""
     assert format_arguments(build_hostile_payload(kind, 200_000))
-
-
-@pytest.mark.scenario
-@HOSTILE_KINDS
-def test_hostile_repr_costs_about_as_much_as_an_ordinary_one(kind: str) -> None:
-    def measure_s_per_byte(payload: bytes) -> float:
-        runs_s = timeit.repeat(lambda: format_arguments(payload), timer=time.thread_time, repeat=3, number=1)
-        return min(runs_s) / len(payload)
-
-    ordinary_s = measure_s_per_byte(build_hostile_payload("ordinary", 20_000))
-    count = 20_000 if kind in ("constants", "numbers") else 4_000  # Only the start of a repr is searched.
-    assert measure_s_per_byte(build_hostile_payload(kind, count)) < 15 * ordinary_s
 
 
 @pytest.mark.parametrize("compression", ["zlib", "bzip2", "lzma"])

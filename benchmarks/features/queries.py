@@ -100,6 +100,14 @@ def select(trial: Trial, statement: str, matches: Matches) -> None:
     assert len(rows) == sum(matches(order, wanted) for order in orders)
 
 
+def select_listed(trial: Trial) -> None:
+    """Time a statement that lists the number of every tenth order, so that its text grows with the size."""
+    orders = _store_orders(trial)
+    numbers = ", ".join(f"'{order.number}'" for order in orders[::10])
+    statement = f"SELECT id FROM tasks t WHERE {{bounds}} AND metadata->>'$.order_id' IN ({numbers})"
+    assert len(_time_statement(trial, statement, orders[0])) == len(orders[::10])
+
+
 def aggregate(trial: Trial, statement: str, compute: Callable[[Sequence[Order]], object]) -> None:
     """Time a statement whose first column has the values that `compute` returns."""
     orders = _store_orders(trial)

@@ -202,6 +202,7 @@ SECTIONS = {
         *(Row(f"SQL {sql}", _TASKS, SCAN, select_where, sql, test) for sql, test in _CONDITIONS.items()),
         *(Row(f"SQL {sql}", _TASKS, SCAN, select_again, sql, test) for sql, test in _METADATA_SCANS.items()),
         Row("SQL search", _TASKS, SCAN, select, queries.SEARCH, queries.has_user),
+        Row("SQL long IN list", _TASKS, SCAN, queries.select_listed),
         Row("SQL alias in HAVING", _TASKS, SCAN, select, queries.HAVING, queries.has_user),
         Row("SQL join to events", _TASKS, SCAN, select, queries.EVENTS, queries.has_user),
         Row("SQL JSON_TABLE", _TASKS, SCAN, select, queries.ITEMS, queries.has_sku),

@@ -458,6 +458,23 @@ async def large_values(caller: Caller) -> None:
     await asyncio.gather(*starmap(send, enumerate(addresses)))
 
 
+async def tiny_pieces(caller: Caller) -> None:
+    """Send one-byte chunks of HTTP/1.1 and tiny frames of HTTP/2, which cost more to read than to send."""
+    chunks = b"POST /nope HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
+    chunks += b"1\r\n \r\n" * 100_000
+    frames = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+    frames += bytes((0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1)) * 300_000
+
+    host, _, port = caller.address.rpartition(":")
+    for flood in (chunks, frames):
+        reader, writer = await asyncio.open_connection(host, port)
+        with suppress(OSError):
+            writer.write(flood)
+            await writer.drain()
+            await reader.read(1)
+        writer.close()
+
+
 async def new_namespaces(caller: Caller) -> None:
     await caller.create([pb.CreateTaskRequest(namespace=f"many.{n:x>245}") for n in range(20_000)])
 
@@ -493,7 +510,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
             hostile_payloads,
             index_packing,
         ),
-        *(write_flood, payload_flood, forwarded_batches, many_connections, large_values),
+        *(write_flood, payload_flood, forwarded_batches, many_connections, large_values, tiny_pieces),
         # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),
     )

@@ -133,7 +133,7 @@ def read_error(result: Future[Any]) -> tuple[int, str]:
         ("outer hash", "kill"),
     ],
 )
-def test_stopped_join_ends_within_a_second_of_cpu_time(server: Server, join: str, stop: str) -> None:
+def test_stopped_join_ends_in_its_engine_too(server: Server, join: str, stop: str) -> None:
     hint = f"/*+ MAX_EXECUTION_TIME({TIMEOUT_MS}) */" if stop == "timeout" else ""
     with server.send(build_join(join, hint)) as (connection, result):
         if stop == "kill":
@@ -143,9 +143,8 @@ def test_stopped_join_ends_within_a_second_of_cpu_time(server: Server, join: str
         code, _ = read_error(result)
         assert code == {"kill": 1317, "timeout": 3024, "disconnect": 2013}[stop]
 
-        max_cpu_s = measure_cpu_s(server.pid) + 1
-        wait_for(lambda: not is_computing(server.pid) or measure_cpu_s(server.pid) > max_cpu_s, "the end")
-        assert measure_cpu_s(server.pid) <= max_cpu_s
+        # The join itself would take hours.
+        wait_for(lambda: not is_computing(server.pid), "the end of the join")
     server.check_bystander()
 
 

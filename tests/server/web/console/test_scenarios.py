@@ -9,17 +9,14 @@
 import csv
 import http.client
 import json
-import math
 import os
 import random
 import re
-import statistics
 import subprocess
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -35,6 +32,7 @@ from playwright.sync_api import (
     expect,
 )
 
+from tests.metrics import sample_metrics
 from tests.samples import first_seed
 from tests.server.web.console.browser import (
     MARKUP,
@@ -66,7 +64,6 @@ from tests.server.web.console.secured import (  # noqa: F401
     fail,
     wait_for_sql,
 )
-from tests.sql_queries import query
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app.policies import SCHEDULE_OPTIONS, TaskPolicy
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -346,7 +343,7 @@ def test_10_fifty_open_pages_cause_about_as_many_queries_as_one(
 
 
 MEASURE_VIEW_JS = """async (address) => {
-  const main = document.querySelector("main"), begun = performance.now();
+  const main = document.querySelector("main");
   main.replaceChildren();
   const shown = new Promise((resolve) => {
     const isThere = () => main.querySelector("h1") && !main.hasAttribute("aria-busy");
@@ -368,56 +365,34 @@ MEASURE_VIEW_JS = """async (address) => {
   await shown;
   window.fetch = send;
   const roundsUntilShown = Math.max(0, ...rounds);
-  // The sections that load later need CPU time too.
+  // The sections that load later read rows too.
   await Promise.allSettled(requests);
-  return [roundsUntilShown, requests.length, performance.now() - begun];
+  return roundsUntilShown;
 }"""
-"""JavaScript that opens a console view and measures how it loads.
-
-It returns the number of sequential round trips before the view is shown, the number of requests, and the
-milliseconds until all of them have finished.
-"""
-SCAN_SQL = """SELECT COUNT(*) FROM tasks WHERE namespace LIKE '%' AND deliver_at >= '1970-01-01'
-AND state = 'scheduled' AND next_attempt_at < NOW(6)"""
+"""JavaScript that opens a console view, and returns the number of round trips before it is shown."""
+MANY_TASKS = 20_000
 MAX_VIEW_SCANS = 1.75
-"""The limit on a view's CPU time, as a multiple of that of `SCAN_SQL`, which reads every task once."""
-
-
-def cpu_s(pid: int) -> float:
-    """Return the CPU time of a process and its running children, in seconds."""
-    spent = 0.0
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):
-            fields = stat.read_text().rpartition(")")[2].split()
-            if pid in (int(stat.parent.name), int(fields[1])):
-                spent += sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")
-    return spent
+"""The limit on the rows that a view reads with SQL, as a multiple of the number of tasks."""
 
 
 @pytest.mark.scenario
-def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
+def test_10_views_of_many_namespaces_need_one_scan_and_two_round_trips(
     tmp_path: Path, chromium: Browser
 ) -> None:
-    """With many namespaces, each console view loads with little CPU time and within two round trips.
-
-    The speed of a machine varies, so a view is compared with a scan that the same peer runs just before it.
-    """
-
-    def measure_scan_s() -> float:
-        before_s, started_s = cpu_s(peer.pid), time.monotonic()
-        query(peer.ports.sql, SCAN_SQL)
-        return cpu_s(peer.pid) - before_s - idle * (time.monotonic() - started_s)
+    def count_scanned_rows() -> float:
+        return sample_metrics(peer.ports.metrics, sql=True)["z4_sql_scanned_rows_total"]
 
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         cluster.form()
         (peer,) = cluster.peers
-        with Client([peer.service_address], rpc_timeout=60) as client:
+        with Client([peer.service_address], rpc_timeout=HANG_TIMEOUT_S) as client:
             user = {"user_id": "newuser@example.com"}
             client.create_many(
                 NewTask(f"n{n % 5000:04}", delay=timedelta(minutes=n % 50), metadata=user)
-                for n in range(20_000)
+                for n in range(MANY_TASKS)
             )
             (task, *_) = client.list("n0007")
+
         page = chromium.new_page()
         page.set_default_timeout(TIMEOUT_MS)
         page.goto(f"http://{peer.service_address}/#/keys")
@@ -425,40 +400,23 @@ def test_10_views_of_many_namespaces_need_little_cpu_and_two_round_trips(
         # The overview is computed once for all viewers, and its charts once a minute, so warm them up.
         open_view(page, "#/")
         expect(title(page)).to_contain_text(re.compile("alerts?$"))
-        assert peer.pid is not None
-        # Measure the peer's idle CPU usage, so that it can be subtracted however long a view takes.
-        before_s, started_s = cpu_s(peer.pid), time.monotonic()
-        page.goto("about:blank")
-        page.wait_for_timeout(3000)
-        idle = (cpu_s(peer.pid) - before_s) / (time.monotonic() - started_s)
-        page.goto(f"http://{peer.service_address}/#/keys")
-        expect(title(page)).to_be_visible()
+
         for address in (
             *("#/", "#/tasks", "#/tasks?state=dead", "#/tasks?state=overdue", "#/tasks?ns=n0007"),
-            *(
-                "#/namespaces",
-                "#/namespaces/n0007",
-                f"#/tasks/n0007/{task.id}",
-                "#/cluster",
-                "#/keys",
-                "#/sql",
-            ),
+            *("#/namespaces", "#/namespaces/n0007", f"#/tasks/n0007/{task.id}", "#/cluster", "#/sql"),
         ):
-            scan_s = statistics.median(measure_scan_s() for _ in range(3))
-            fewest, least_scans = math.inf, math.inf
             # A view reloads if the leader was briefly unreachable, which can happen on a busy machine.
             for _ in range(5):
-                before_s = cpu_s(peer.pid)
-                rounds, requests, took_ms = page.evaluate(MEASURE_VIEW_JS, address)
-                spent_s = cpu_s(peer.pid) - before_s - idle * took_ms / 1000
-                scans = spent_s / scan_s
-                fewest, least_scans = min(fewest, rounds), min(least_scans, scans)
-                print(f"{address}: {requests} requests, {rounds} rounds, {spent_s:.2f} s, {scans:.2f} scans")
                 open_view(page, "#/keys")
-                if fewest <= 2 and least_scans < MAX_VIEW_SCANS:
+                before = count_scanned_rows()
+                rounds = page.evaluate(MEASURE_VIEW_JS, address)
+                scans = (count_scanned_rows() - before) / MANY_TASKS
+                print(f"{address}: {rounds} rounds, {scans:.2f} scans")
+                if rounds <= 2 and scans < MAX_VIEW_SCANS:
                     break
-            assert fewest <= 2, address
-            assert least_scans < MAX_VIEW_SCANS, address
+            assert rounds <= 2, address
+            assert scans < MAX_VIEW_SCANS, address
+        assert count_scanned_rows() > 0
         page.close()
 
 

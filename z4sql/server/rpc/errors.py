@@ -195,8 +195,12 @@ def _pack(detail: ErrorInfo | BadRequest | RetryInfo) -> Any:
     return packed
 
 
-UNKNOWN_FIELD = "unknown field"
-"""The start of the problem of a JSON key that names no field."""
+class UnknownField(CallError):
+    """A JSON key names no field. The message quotes no value of the request."""
+
+    def __init__(self, field: str, hint: str) -> None:
+        message = f"{field}: unknown field; {hint}"
+        super().__init__(StatusCode.INVALID_ARGUMENT, message, reason="INVALID_FIELD", field=field)
 
 
 def invalid(field: str, problem: str) -> CallError:

@@ -36,6 +36,7 @@ from z4sql.server.rpc.errors import (
     OUTCOME_UNKNOWN,
     TOO_LARGE,
     CallError,
+    UnknownField,
     invalid,
     malformed,
     shutting_down,
@@ -311,10 +312,10 @@ class JsonGateway:
 
 def _remove_values(error: CallError) -> CallError:
     """Return an error of the JSON parser without its message, which may quote a payload or metadata."""
-    if error.code is not StatusCode.INVALID_ARGUMENT:
+    if error.code is not StatusCode.INVALID_ARGUMENT or isinstance(error, UnknownField):
         return error
     if error.field:
-        return invalid(error.field, "is an unknown JSON field, or has an invalid value")
+        return invalid(error.field, "has an invalid value")
     return malformed("the request body is not a valid JSON request")
 
 

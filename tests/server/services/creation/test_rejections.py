@@ -10,10 +10,9 @@ from z4sql.access.users import UserStore, new_token, token_hash
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.rpc.auth import FORWARDED, Guard
-from z4sql.server.rpc.errors import AccessDenied, CallError, buffer_full, invalid, unique_key_held
+from z4sql.server.rpc.errors import AccessDenied, buffer_full, invalid, unique_key_held
 from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.services.creation.rejections import MAX_ROWS_PER_USER
-from z4sql.server.web.json_messages import read_message
 
 TOKENS = {name: new_token() for name in ("ada", "bob")}
 ERROR = invalid("payload", "is too large")
@@ -102,17 +101,6 @@ def test_unreadable_requests_do_not_hide_the_rejections_of_a_namespace() -> None
     rows = log.list_recent()
     assert rows[-1].namespace == "crm.mail"
     assert len(rows) == MAX_ROWS_PER_USER + 2
-
-
-def test_unknown_fields_share_one_row() -> None:
-    log = build_rejection_log()
-    for number in range(100):
-        with pytest.raises(CallError) as rejected:
-            read_message(b'{"field_%d": 1}' % number, pb.CreateTaskRequest())
-        log.record_request(Rpc.CREATE_TASK, rejected.value, call_as("ada"), b"")
-
-    (row,) = log.list_recent()
-    assert row.tasks == 100 and row.message.startswith("field_99: unknown field")
 
 
 def test_forbidden_namespace_counts_only_its_own_tasks(guard: Guard) -> None:

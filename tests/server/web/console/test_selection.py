@@ -362,6 +362,22 @@ def select_all(page: Page, address: str) -> None:
     page.get_by_role("button", name="Select all").click()
 
 
+def test_errors_count_no_sleeping_task_as_failing(shop: Shop, console: ConsoleBrowser) -> None:
+    shop.client.namespaces.set("trial", min_backoff=DAY, max_backoff=DAY)
+    shop.create("trial", CUSTOMERS[:3], -HOUR)
+    shop.settle("trial", 3, "nack", "card declined")
+    sleeping, *_ = shop.client.list("trial", linearizable=True)
+    shop.client.run_now("trial", sleeping.id)
+    shop.settle("trial", 1, "sleep", "grace", DAY)
+    shop.read()
+
+    failing = shop.select(in_namespace("trial")) - {sleeping.id}
+    for address in ("#/errors?ns=trial", "#/errors?ns=trial&state=scheduled"):
+        page = console.open(address)
+        follow(page, [(cell(rows(page).filter(has_text="declined"), 3), failing)])
+    shop.client.namespaces.delete("trial", force=True)
+
+
 @needs_axe
 def test_bulk_actions_change_exactly_the_counted_tasks(shop: Shop, console: ConsoleBrowser) -> None:
     page = console.open("#/errors")

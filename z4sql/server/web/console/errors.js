@@ -62,14 +62,18 @@ function narrowStates(selection, states) {
   return selection.with({ state: (common.length ? common : states).join(",") });
 }
 
-// Return the selections behind the numbers of a group. A task that died of another cause is not among its dead ones.
+// The state `failing` needs no scan, but would replace the states that the user has selected.
+const narrowToFailing = (selection) =>
+  selection.with(selection.states.length ? { failing: "1" } : { state: "failing" });
+
+// Return the selections behind the numbers of a group. Its failing and dead tasks have it as their last cause.
 function selectGroup(selection, fingerprint) {
   const tasks = selection.withTerm(`fingerprint:${fingerprint}`);
   const latest = selection.with({ cause: fingerprint });
   return {
     tasks,
     latest,
-    retrying: narrowStates(tasks, ["scheduled", "leased"]),
+    failing: narrowToFailing(latest),
     dead: narrowStates(latest, ["dead"]),
   };
 }
@@ -90,7 +94,7 @@ async function fetchGroups(selection, fingerprints) {
 counted AS (SELECT *, SUM(n) OVER (PARTITION BY fingerprint, message) AS message_tasks FROM similar),
 ranked AS (SELECT *, ${commonMessage("message", "fingerprint", "message_tasks")} AS example FROM counted)
 SELECT fingerprint, MIN(example) AS error, MAX(message <> example) AS has_others, SUM(n) AS tasks, SUM(occurrences) AS occurrences,
-  SUM(n * (state IN ('scheduled', 'leased'))) AS retrying, SUM(n * (state = 'done')) AS done,
+  SUM(n * (state = 'done')) AS done,
   MIN(first_at) AS first_at, MAX(last_at) AS last_at, ${listDistinct("task_name")} AS names,
   ${listDistinct(hostOf("worker"))} AS first_hosts,
   ${listDistinct(hostOf("last_worker"))} AS last_hosts,
@@ -101,18 +105,26 @@ FROM ranked GROUP BY fingerprint ORDER BY tasks DESC, fingerprint LIMIT ${MAX_GR
   );
   if (!groups.length) return groups;
 
-  const deaths = await narrowStates(selection, ["dead"]).select(
+  const ofGroups = `error_fingerprint IN (${groups.map(({ fingerprint }) => literal(fingerprint)).join(", ")})`;
+  const fetchingFailing = narrowToFailing(selection).select(
+    "error_fingerprint AS fingerprint, COUNT(*) AS n",
+    `AND ${ofGroups} GROUP BY error_fingerprint`,
+    SUMMARY_OPTIONS,
+  );
+  const fetchingDeaths = narrowStates(selection, ["dead"]).select(
     `DISTINCT error_fingerprint AS fingerprint, SUM(COUNT(*)) OVER (PARTITION BY error_fingerprint) AS n,
   COUNT(*) OVER (PARTITION BY error_fingerprint) > 1 AS has_others,
   ${commonMessage(`MIN(${LAST_ERROR})`, "error_fingerprint", "COUNT(*)")} AS error`,
-    `AND ${selection.inStates} AND error_fingerprint IN (${groups.map(({ fingerprint }) => literal(fingerprint)).join(", ")}) GROUP BY error_fingerprint, ${LAST_ERROR}`,
+    `AND ${selection.inStates} AND ${ofGroups} GROUP BY error_fingerprint, ${LAST_ERROR}`,
     SUMMARY_OPTIONS,
   );
+  const [failing, deaths] = await Promise.all([fetchingFailing, fetchingDeaths]);
 
   // A group is labeled with the message of a task that "Redrive all" would change.
   for (const group of groups) {
     const dead = deaths.find(({ fingerprint }) => fingerprint === group.fingerprint) ?? { ...group, n: 0 };
     Object.assign(group, {
+      failing: Number(failing.find(({ fingerprint }) => fingerprint === group.fingerprint)?.n ?? 0),
       dead: Number(dead.n),
       error: dead.error,
       hasSeveralMessages: Boolean(group.has_others || dead.has_others || dead.error !== group.error),
@@ -151,7 +163,7 @@ export async function errorListView({ query }, context) {
   const trendOf = groups.length ? await fetchTrends(selection, groups, SPARK_BARS) : null;
 
   const cells = (group) => {
-    const { tasks, retrying, dead } = selectGroup(selection, group.fingerprint);
+    const { tasks, failing, dead } = selectGroup(selection, group.fingerprint);
     const href = toError(group.fingerprint, selection.params);
     return [
       twoLines(
@@ -160,7 +172,7 @@ export async function errorListView({ query }, context) {
       ),
       trendOf && sparkline(trendOf(group.fingerprint)),
       countLink(group.tasks, tasks),
-      countLink(group.retrying, retrying),
+      countLink(group.failing, failing),
       countLink(group.dead, dead),
       timeCell(group.first_at),
       timeCell(group.last_at),
@@ -173,7 +185,7 @@ export async function errorListView({ query }, context) {
     ["Error", "truncated"],
     ["Trend", "optional"],
     ["Tasks", "num"],
-    ["Retrying", "num optional"],
+    ["Failing", "num optional"],
     ["Dead", "num"],
     ["First", "optional"],
     ["Last", "optional"],
@@ -350,7 +362,7 @@ export async function errorView({ names: [fingerprint], query }, context) {
       "dl",
       { class: "panel stats" },
       statistic("Tasks", countLink(group.tasks, ofGroup.tasks), plural(group.occurrences, "failed attempt")),
-      statistic("Retrying", countLink(group.retrying, ofGroup.retrying), `${formatCount(group.done)} succeeded later`),
+      statistic("Failing", countLink(group.failing, ofGroup.failing), `${formatCount(group.done)} succeeded later`),
       statistic("Dead", countLink(group.dead, ofGroup.dead), "of this error"),
       time("First occurrence", group.first_at),
       time("Last occurrence", group.last_at),

@@ -42,6 +42,7 @@ const FILTERS = {
     words: `unfinished, or finished since ${formatZoned(readTime(text))}`,
     where: `(finished_at IS NULL OR finished_at >= ${timestamp(readTime(text))})`,
   }),
+  failing: () => ({ words: "waiting for a retry", where: STATES.failing }),
   unpaused: () => ({
     words: "the namespace is not paused",
     where: "namespace NOT IN (SELECT name FROM namespaces WHERE paused)",

@@ -72,6 +72,13 @@ class CookbookRunner:
                     ("peer3", "follower", 1200, "10.0.0.3:3306"),
                 )
             ],
+            "alerts": [
+                {
+                    "kind": "peer",
+                    "subject": "peer3",
+                    "message": "peer3 has been unreachable for 40 s: one more failure would lose quorum",
+                }
+            ],
             "consumers": [
                 {
                     "name": "mailer-1",

@@ -1,5 +1,6 @@
 """Reads ``scenarios.txt``."""
 
+import re
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,3 +24,8 @@ def read_scenarios(kind: str) -> list[Scenario]:
         if heading.startswith(f"{kind}: "):
             scenarios.append(Scenario(heading.removeprefix(f"{kind}: "), steps, facts))
     return scenarios
+
+
+def find_text(path: str, pattern: str) -> str:
+    """Return the first group of `pattern` in a file of the repository, such as the query of a view."""
+    return re.search(pattern, (Path(__file__).parents[3] / path).read_text(), re.DOTALL)[1]

@@ -7,8 +7,8 @@ import pymysql
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.server.diagnostics.scenarios import read_scenarios
-from tests.sql_queries import query_replica, wait_for_first_replica
+from tests.server.diagnostics.scenarios import find_text, read_scenarios
+from tests.sql_queries import query, wait_for_first_replica
 from tests.system.support.stalls import stalled, start_cluster
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Z4Error
@@ -17,6 +17,11 @@ pytestmark = [pytest.mark.system, pytest.mark.expensive, pytest.mark.real_timers
 
 SCENARIOS = read_scenarios("cluster")
 HEALTHY = "3 of 3 voters available: the cluster tolerates 1 failure"
+QUERIES = {
+    "alerts": "SELECT message FROM alerts WHERE kind = 'peer'",
+    "recipe": find_text("docs/reference/sql-recipes.md", r"### Check the health.*?```sql\n(.*?);"),
+    "grafana": find_text("docs/grafana/tasks-mysql.json", r'"(SELECT [^"]* FROM members.*?)"'),
+}
 
 
 @pytest.fixture(scope="module")
@@ -35,15 +40,16 @@ def find_views_without(peer, summary, problem):
     """Return the views of `peer` that lack the `summary` or the `problem`, or disagree about its health."""
     console = httpx.get(f"http://{peer.service_address}/v1/cluster/history", timeout=HANG_TIMEOUT_S).json()
     status = z4t(peer, "status")
-    alerts = ""
+    in_sql = dict.fromkeys(QUERIES, "")
     with suppress(pymysql.OperationalError):
-        alerts = str(query_replica(peer.ports.sql, "SELECT message FROM alerts WHERE kind = 'peer'"))
+        in_sql = {view: str(query(peer.ports.sql, sql)) for view, sql in QUERIES.items()}
 
     is_right = {
         "console": (console["summary"], console["is_healthy"]) == (summary, not problem),
         "console's problems": problem in str(console["problems"]),
         "z4t": summary in status.stdout and problem in status.stdout and status.returncode == bool(problem),
-        "alerts": problem in alerts,
+        "console's sidebar": summary.startswith(console["availability"]),
+        **{view: problem in rows for view, rows in in_sql.items()},
     }
     return [view for view in is_right if not is_right[view]]
 

@@ -3,7 +3,6 @@
 import json
 import re
 from datetime import datetime, timedelta
-from pathlib import Path
 
 import httpx
 import pytest
@@ -11,7 +10,7 @@ import pytest
 from tests.cli.runner import run_cli
 from tests.clusters import sql_peer  # noqa: F401
 from tests.metrics import read_metrics
-from tests.server.diagnostics.scenarios import read_scenarios
+from tests.server.diagnostics.scenarios import find_text, read_scenarios
 from tests.sql_queries import query
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import NewTask
@@ -19,14 +18,9 @@ from z4sql.times import parse_duration
 
 pytestmark = pytest.mark.system
 
-ROOT = Path(__file__).parents[3]
 SCENARIOS = {f"s{number}": scenario for number, scenario in enumerate(read_scenarios("tasks"))}
 WAIT = timedelta(minutes=12)
 AGES = {"7h": timedelta(hours=7), "2h": timedelta(hours=2), "12m": WAIT, "0": timedelta(0)}
-
-
-def find_text(path, pattern):
-    return re.search(pattern, (ROOT / path).read_text(), re.DOTALL)[1]
 
 
 RECIPE = find_text("docs/reference/sql-recipes.md", r"### List overdue tasks.*?```sql\n(.*?);")
@@ -244,4 +238,17 @@ def test_alerts_and_overview_show_the_facts(cluster, last_ids):
     ((worst_ms,),) = query(
         cluster.sql_port, "SELECT MAX(first_lateness_ms) FROM all_tasks WHERE first_lateness_ms < 6 * 3600e3"
     )
-    assert 0 < max(point["p99_ms"] for point in overview["lateness"]) <= worst_ms
+    # These deliveries were two hours late, but they happened within the last hour, which the console shows.
+    since = cluster.clock.now() - timedelta(hours=1)
+    recent = [point for point in overview["lateness"] if datetime.fromisoformat(point["at"]) > since]
+    assert 2 * 3600e3 <= max(point["p99_ms"] for point in recent) <= worst_ms
+
+
+def test_unknown_fields_share_one_alert(cluster):
+    for name in ("colour", "flavour", "odour"):
+        body = {"namespace": "typos", name: 1}
+        httpx.post(f"http://{cluster.address}/z4.Collection/CreateTask", json=body, timeout=HANG_TIMEOUT_S)
+
+    sql = "SELECT tasks FROM alerts WHERE kind = 'rejected'"
+    wait_for(lambda: sum(tasks for (tasks,) in query(cluster.sql_port, sql)) == 3, "the rejections")
+    assert query(cluster.sql_port, sql) == [(3,)]

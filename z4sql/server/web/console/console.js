@@ -213,6 +213,9 @@ const updateLiveIndicator = () => {
   if (isDisconnected) {
     variant = "disconnected";
     label = "Disconnected, last updated";
+  } else if (health?.outage) {
+    variant = "disconnected";
+    label = "Without a leader, last read";
   } else if (isSelectionInView) {
     variant = "paused";
     label = "Live except for the selected text,";
@@ -486,13 +489,11 @@ function userInfo() {
   return h("div", {}, `${session.user} (roles: ${roles}). `, button("Sign out", signOut, "quiet"));
 }
 
-// Show the leader, the number of reachable peers and the current user at the bottom of the sidebar.
+// Show the leader, the number of available voters and the current user at the bottom of the sidebar.
 function updateFooter() {
-  const peers = Object.values(health?.peers ?? {});
-  const reachable = peers.filter(({ is_unreachable }) => !is_unreachable);
   const cluster = health?.leader
-    ? [h("b", {}, `${reachable.length} of ${peers.length} peers`), `, leader ${health.leader}`]
-    : [h("b", {}, "No leader"), ` (${peers.length} peers)`];
+    ? [h("b", {}, health.availability), `, leader ${health.leader}`]
+    : h("b", {}, "No leader");
 
   patchChildren(
     footer,

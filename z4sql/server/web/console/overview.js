@@ -177,7 +177,7 @@ function latenessStatistic(data, points, at, missingNote) {
   const recent = points.filter((point) => point.at > at - HOUR_MS);
   const [worst] = recent.sort((a, b) => b.p99 - a.p99);
   if (!worst) return statistic("Lateness p99", "–", data.is_complete ? "no deliveries" : missingNote);
-  return statistic("Lateness p99", formatDuration(worst.p99), `median ${formatDuration(worst.p50)}`);
+  return statistic("Lateness p99", formatDuration(worst.p99), `median ${formatDuration(worst.p50)}, last hour`);
 }
 
 function statisticsPanel(data, points, at) {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from datetime import UTC, datetime
 
 import pytest
 
@@ -11,11 +12,15 @@ from tests.contrib.celery.application import Shop, run_celery_worker
 from tests.contrib.celery.programs import list_runs, run_early
 from tests.contrib.celery.results import describe
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
+from z4sql.client import change_reason
 from z4sql.client.errors import NotFound
-from z4sql.contrib.celery import held_retries
+from z4sql.contrib.celery import held_retries, retries
 from z4sql.contrib.celery.cluster import Cluster
+from z4sql.contrib.celery.delivery import Delivery
+from z4sql.contrib.celery.failures import Failure
 from z4sql.contrib.celery.message import needs_result
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
 from z4sql.server.diagnostics.frameworks import is_continued
 
 pytestmark = pytest.mark.system
@@ -35,7 +40,7 @@ def expire_timers(client, name: str) -> int:
 
 
 def test_abandoned_retries_are_sent_once_although_one_is_rejected(cluster) -> None:
-    retries = {
+    requests = {
         "1-invalid": pb.CreateTaskRequest(namespace="held.a", priority=99),
         "2-taken": pb.CreateTaskRequest(namespace="held.a", unique_key="visit", on_existing="refuse"),
         "3-plain": pb.CreateTaskRequest(namespace="held.a"),
@@ -47,19 +52,19 @@ def test_abandoned_retries_are_sent_once_although_one_is_rejected(cluster) -> No
         return list(cluster.client.list("held.a", linearizable=True))
 
     with closing(Cluster(f"z4://{cluster.address}/held")) as broker:
-        for request_id, retry in retries.items():
+        for request_id, retry in requests.items():
             assert held_retries.hold(broker, retry, request_id)
         held_retries.send_abandoned(broker, ["held.a"])
         assert len(list_tasks()) == 1, "the attempts may still be running"
 
-        assert expire_timers(cluster.client, "held") == len(retries)
+        assert expire_timers(cluster.client, "held") == len(requests)
         held_retries.send_abandoned(broker, ["held.a"])
         assert len(list_tasks()) == 3
-        assert [name for name in retries if held_retries.is_held(broker, name)] == ["1-invalid", "4-foreign"]
+        assert [name for name in requests if held_retries.is_held(broker, name)] == ["1-invalid", "4-foreign"]
 
         # An attempt that was only slow sends its retry at the same time.
         for request_id in ("2-taken", "3-plain"):
-            held_retries.send(broker, retries[request_id], request_id)
+            held_retries.send(broker, requests[request_id], request_id)
 
     assert len(list_tasks()) == 3
     assert cluster.client.get("held.a", unique_key="visit").id == holder_id
@@ -168,6 +173,51 @@ def test_purge_cancels_the_retry_of_a_running_attempt(shop, tmp_path) -> None:
     shop.wait_for_states(result, "dead", "canceled")
     assert list_runs(tmp_path) == ["first"]
     assert not list_held(shop)
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True], ids=["by its attempt", "by another worker"])
+def test_retry_of_a_canceled_task_is_not_sent(shop, tmp_path, is_abandoned) -> None:
+    gate = tmp_path / "gate"
+    retry = {"name": "retry", "steps": []}
+    call = {"name": "first", "steps": [["continue", retry, 0.1], ["await", str(gate)]]}
+    result = run_early.apply_async((str(tmp_path), call), countdown=0.1)
+    wait_for(lambda: list_held(shop))
+
+    shop.client.cancel(shop.namespace, shop.find_tasks(result)[0].id)
+    if is_abandoned:
+        expire_timers(shop.client, shop.name)
+        wait_for(lambda: not list_held(shop), "a check by the worker")
+    gate.touch()
+    wait_for(lambda: not list_held(shop), "the end of the attempt")
+
+    assert [task.state for task in shop.find_tasks(result)] == ["canceled"]
+    wait_for(lambda: describe(result) == "REVOKED TaskRevokedError")
+
+
+@pytest.mark.parametrize("step", ["update", "reschedule"])
+def test_reschedule_between_the_steps_of_a_retry_stands(cluster, monkeypatch, step) -> None:
+    namespace, due_at = f"steps.{step}", datetime(2100, 1, 1, tzinfo=UTC)
+    task_id = cluster.client.create(namespace)
+
+    with closing(Cluster(f"z4://{cluster.address}/steps")) as broker:
+        request = pb.LeaseRequest(namespaces=[namespace], wait_ms=30_000)
+        (leased,) = broker.call(Rpc.LEASE, request, pb.LeaseResponse).deliveries
+        change_task = broker.change_task
+
+        def reschedule_first(*arguments, **change):
+            if step in change:
+                with change_reason("by hand"):
+                    cluster.client.reschedule(namespace, task_id, due_at)
+            return change_task(*arguments, **change)
+
+        monkeypatch.setattr(broker, "change_task", reschedule_first)
+        leased_at_us = broker.get_task(namespace, task_id).events[-1].at.ToMicroseconds()
+        delivery = Delivery(namespace, task_id, leased.lease_token, 1, 0, "", {}, leased_at_us, 0)
+        first = retries._FirstRetry(None, Failure("down"), update=pb.TaskUpdate(payload=b"retry"))
+        assert retries._reuse_task(broker, delivery, first, pb.CreateTaskRequest())
+
+    task = cluster.client.get(namespace, task_id)
+    assert (task.payload, task.next_attempt_at) == (b"retry", due_at)
 
 
 def test_retry_does_not_bring_a_deleted_namespace_back(shop) -> None:

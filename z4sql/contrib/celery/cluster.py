@@ -223,12 +223,12 @@ class Cluster:
         request = pb.GetTaskRequest(namespace=namespace, task_id=task_id, linearizable=True)
         return self.call(Rpc.GET_TASK, request, pb.Task)
 
-    def change_task(self, namespace: str, task_id: str, **change: Any) -> None:
-        """Change a task. `change` holds the other fields of a `ChangeTaskRequest`."""
+    def change_task(self, namespace: str, task_id: str, **change: Any) -> pb.Task:
+        """Change a task, and return it. `change` holds the other fields of a `ChangeTaskRequest`."""
         request = pb.ChangeTaskRequest(
             request_id=new_request_id(), namespace=namespace, task_id=task_id, **change
         )
-        self.call(Rpc.CHANGE_TASK, request, pb.ChangeTaskResponse)
+        return self.call(Rpc.CHANGE_TASK, request, pb.ChangeTaskResponse).task
 
     def get_namespace(self, namespace: str) -> pb.Namespace:
         return self.call(Rpc.GET_NAMESPACE, pb.GetNamespaceRequest(namespace=namespace), pb.Namespace)

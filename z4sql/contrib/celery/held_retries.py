@@ -23,6 +23,7 @@ from z4sql.client.errors import (
     QuotaExceeded,
 )
 from z4sql.contrib.celery.cluster import MAX_TTL_MS, Cluster, new_request_id
+from z4sql.contrib.celery.message import needs_result
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -64,8 +65,8 @@ def is_held(cluster: Cluster, request_id: str) -> bool:
 
 
 def send(cluster: Cluster, task: pb.CreateTaskRequest, request_id: str) -> None:
-    """Create the task of a held retry, unless its namespace has been deleted, and stop holding it."""
-    if not _is_deleted(cluster, task.namespace):
+    """Create the task of a held retry, unless an operator has stopped it, and stop holding it."""
+    if not (_is_deleted(cluster, task.namespace) or _is_canceled(cluster, task)):
         _create(cluster, task, request_id)
     discard(cluster, request_id)
 
@@ -78,6 +79,18 @@ def _is_deleted(cluster: Cluster, namespace: str) -> bool:
     except NotFound:
         return True
     return False
+
+
+def _is_canceled(cluster: Cluster, retry: pb.CreateTaskRequest) -> bool:
+    """Return True if the task that sent `retry` has been canceled, and not in favor of its retry."""
+    if retry.metadata.get("parent_namespace") != retry.namespace:
+        return False
+
+    try:
+        sender = cluster.get_task(retry.namespace, retry.metadata["parent_id"])
+    except AccessDenied, InvalidArgument, NotFound:
+        return False
+    return sender.state == "canceled" and needs_result(sender)
 
 
 def _create(cluster: Cluster, task: pb.CreateTaskRequest, request_id: str) -> None:

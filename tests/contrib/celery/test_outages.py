@@ -147,14 +147,19 @@ def test_outcomes_that_celery_reads_after_its_cancellation_decide(shop, tmp_path
 def test_greenlet_that_a_cold_shutdown_kills_does_not_succeed(shop, tmp_path, pool):
     path = tmp_path / "records"
     early, late = (task.delay(str(path)) for task in (tasks.block, tasks.block_late))
+    log = tmp_path / "log"
 
-    with run_celery_worker(shop.url, tmp_path / "log", f"--pool={pool}", "--concurrency=2") as worker:
+    with run_celery_worker(shop.url, log, f"--pool={pool}", "--concurrency=2") as worker:
         wait_for_starts(path, 2)
+        prefetched = tasks.block.delay(str(path))
+        wait_for(lambda: f"{prefetched.id}] received" in log.read_text(), "the third task")
         worker.send_signal(signal.SIGQUIT)
         worker.wait(HANG_TIMEOUT_S)
 
     shop.wait_for_states(early, "dead")
-    assert shop.wait_for_states(late, "scheduled").attempts == 0
+    assert len(tasks.read_lines(path)) == 2, "a killed greenlet must not make room for another task"
+    for result in (late, prefetched):
+        assert shop.wait_for_states(result, "scheduled").attempts == 0
 
 
 def test_task_is_terminated_although_its_worker_no_longer_consumes_its_queue(shop, tmp_path):

@@ -46,6 +46,8 @@ def count(tmp_path_factory):
         "metadata->'$.amount' BETWEEN 1 AND 5 * 100",
         "metadata->'$.amount' NOT IN (1, 100) AND metadata->>'$.other' IS NULL",
         "CASE metadata->'$.amount' WHEN 900 THEN TRUE END",
+        "metadata->'$.amount' > 400 AND metadata->>'$.amount' < 1000",
+        "(metadata->'$.amount', 1) IN ((900, 1), (5, 2))",
         "JSON_EXTRACT(metadata, CONCAT('$.', 'amount')) > 400 + attempts",
     ],
 )
@@ -71,6 +73,24 @@ async def test_comparison_is_rejected_and_its_correction_finds_the_intended_task
 )
 async def test_condition_that_allows_for_json_has_the_result_of_mysql(count, condition, expected):
     assert await count(COUNT + condition) == expected
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "SELECT COUNT(*) FROM (SELECT {} AS amount FROM all_tasks HAVING amount > 400) d",
+        "SELECT COUNT(*) FROM (SELECT 1 FROM all_tasks GROUP BY id HAVING MAX({}) > 400) d",
+        "SELECT COUNT(*) FROM (SELECT MIN({}) AS least FROM all_tasks GROUP BY id HAVING least = 900) d",
+        COUNT + "COALESCE({}, 0) > 400",
+        COUNT + "IFNULL({}, 0) > 400",
+    ],
+)
+async def test_value_is_followed_through_aliases_and_functions_that_return_it(count, template):
+    with pytest.raises(MistypedComparison) as raised:
+        await count(template.format("metadata->'$.amount'"))
+
+    remedy = raised.value.message.partition("as in ")[2]
+    assert await count(template.format(remedy.replace("KEY", "amount"))) == 1
 
 
 async def test_number_is_rejected_in_a_cached_or_prepared_statement_and_on_a_derived_table(count):

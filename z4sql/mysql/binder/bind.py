@@ -331,6 +331,12 @@ def get_column(node: exp.Expression) -> BoundColumn | None:
     return binding if isinstance(binding, BoundColumn) else None
 
 
+def resolve_alias(node: exp.Expression) -> exp.Expression:
+    """Return the item of the select list to which ``node`` refers, or else ``node``."""
+    binding = node.meta.get(_BINDING_KEY) if isinstance(node, exp.Column) else None
+    return binding.node if isinstance(binding, ListItem) else node
+
+
 def get_block(select: exp.Expression) -> QueryBlock:
     """Return the query block of a bound SELECT node."""
     found: QueryBlock = select.meta[_BINDING_KEY]

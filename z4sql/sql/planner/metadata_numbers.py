@@ -11,10 +11,17 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.mysql.binder.bind import is_same_expression
+from z4sql.mysql.binder.bind import is_same_expression, resolve_alias
 from z4sql.mysql.binder.expression_types import Types
 from z4sql.mysql.errors import MistypedComparison, SqlError
-from z4sql.mysql.parser.nodes import COMPARISONS, SOURCE_SPAN, function_name, list_children, strip_parentheses
+from z4sql.mysql.parser.nodes import (
+    COMPARISONS,
+    SOURCE_SPAN,
+    function_name,
+    list_children,
+    row,
+    strip_parentheses,
+)
 from z4sql.mysql.parser.tokens import strip_leading_comments
 from z4sql.mysql.values.types import Kind
 from z4sql.mysql.values.warnings import truncate_for_message
@@ -23,6 +30,8 @@ from z4sql.sql.planner.unbounded import MAX_MESSAGE_BYTES
 
 _COMPARING: Final[tuple[type[exp.Expression], ...]] = (*COMPARISONS, exp.In, exp.Between, exp.Case)
 _NUMBER_KINDS: Final = frozenset({Kind.INT, Kind.UINT, Kind.DECIMAL, Kind.DOUBLE})
+_PASSING_FUNCTIONS: Final = frozenset({"ANY_VALUE", "COALESCE", "IFNULL", "MAX", "MIN"})
+"""The functions whose result is a value of their first argument, which keeps its quotes."""
 _PROBLEM: Final = (
     "Cannot compare {value} with a number: metadata values are JSON strings, which never equal a number and "
     "are greater than every number. Extract the value with ->>"
@@ -40,17 +49,16 @@ def reject_metadata_numbers(query: exp.Expression, text: str, types: Types) -> N
     """
     mistyped = []
     tested_by_condition: dict[int, list[exp.Expression]] = {}
-    for value, others in _find_comparisons(query):
-        # TRUE and FALSE are integers too, but only get a warning.
-        operands = [other for other in others if not isinstance(other, exp.Boolean)]
-        if not any(_has_kind(operand, _NUMBER_KINDS, types) for operand in operands):
+    for operand, others in _find_comparisons(query):
+        value = _find_metadata_value(operand)
+        if value is None or not _has_number(others, types):
             continue
 
-        condition = _find_condition(value)
+        condition = _find_condition(operand)
         if id(condition) not in tested_by_condition:
             tested_by_condition[id(condition)] = list(_find_tested_values(condition, types))
         if not any(_is_same_value(value, tested) for tested in tested_by_condition[id(condition)]):
-            mistyped.append(value)
+            mistyped.append(operand)
 
     if not mistyped:
         return
@@ -59,12 +67,13 @@ def reject_metadata_numbers(query: exp.Expression, text: str, types: Types) -> N
     corrected = _correct_query(mistyped, text)
     message = f"{problem}. Suggested query: {corrected}"
     if corrected is None or len(message.encode(errors="replace")) > MAX_MESSAGE_BYTES:
-        message = f"{problem}, as in metadata->>'$.KEY' > 400"
+        # Without the cast, MAX would compare strings.
+        message = f"{problem}, as in CAST(metadata->>'$.KEY' AS DOUBLE)"
     raise MistypedComparison(message, corrected)
 
 
 def _find_comparisons(tree: exp.Expr) -> Iterator[tuple[exp.Expression, list[exp.Expression]]]:
-    """Yield each metadata value that ``tree`` compares, with the expressions to which it is compared."""
+    """Yield each operand that ``tree`` compares, with the expressions to which it is compared."""
     for node in tree.find_all(*_COMPARING):
         if not isinstance(node, exp.Case):
             operands = list_children(node)
@@ -75,14 +84,37 @@ def _find_comparisons(tree: exp.Expr) -> Iterator[tuple[exp.Expression, list[exp
 
         # In `a IN (b, c)` and the like, only the first operand is compared with all the others.
         first, *others = map(strip_parentheses, operands)
-        if _is_metadata_value(first):
-            yield first, others
-        yield from ((other, [first]) for other in others if _is_metadata_value(other))
+        yield from _pair_operands(first, others)
+        for other in others:
+            yield from _pair_operands(other, [first])
 
 
-def _is_metadata_value(node: exp.Expression) -> bool:
-    extraction = resolve_column(node)
-    return function_name(extraction) == "JSON_EXTRACT" and is_metadata(extraction)
+def _pair_operands(
+    operand: exp.Expression, others: list[exp.Expression]
+) -> Iterator[tuple[exp.Expression, list[exp.Expression]]]:
+    """Yield ``operand`` with ``others``. For rows, do that with the elements at each position."""
+    elements = row(operand)
+    if elements is None:
+        yield operand, others
+        return
+
+    other_rows = [one for one in map(row, others) if one is not None and len(one) == len(elements)]
+    for element, *compared in zip(elements, *other_rows, strict=True):
+        yield strip_parentheses(element), compared
+
+
+def _find_metadata_value(node: exp.Expression) -> exp.Expression | None:
+    """Return the extraction from ``metadata`` whose JSON value ``node`` has, if there is one."""
+    source = resolve_column(resolve_alias(node))
+    name = function_name(source)
+    if name in _PASSING_FUNCTIONS and source.expressions:
+        return _find_metadata_value(source.expressions[0])
+    return source if name == "JSON_EXTRACT" and is_metadata(source) else None
+
+
+def _has_number(operands: Sequence[exp.Expression], types: Types) -> bool:
+    # TRUE and FALSE are integers too, but only get a warning.
+    return any(_has_kind(one, _NUMBER_KINDS, types) for one in operands if not isinstance(one, exp.Boolean))
 
 
 def _has_kind(node: exp.Expression, kinds: frozenset[Kind], types: Types) -> bool:
@@ -100,13 +132,18 @@ def _find_condition(node: exp.Expr) -> exp.Expr:
 
 def _find_tested_values(condition: exp.Expr, types: Types) -> Iterator[exp.Expression]:
     """Yield the expressions whose type or string ``condition`` tests."""
-    for call in condition.find_all(exp.Anonymous):
-        if function_name(call) in ("JSON_TYPE", "JSON_UNQUOTE"):
-            yield from call.expressions
-
-    for value, others in _find_comparisons(condition):
-        if any(_has_kind(other, frozenset({Kind.STRING}), types) for other in others):
+    numeric_ids = set()
+    for operand, others in _find_comparisons(condition):
+        value = _find_metadata_value(operand)
+        if value is not None and any(_has_kind(other, frozenset({Kind.STRING}), types) for other in others):
             yield value
+        if function_name(operand) == "JSON_UNQUOTE" and _has_number(others, types):
+            numeric_ids.add(id(operand))
+
+    # A string that is only compared with a number shows that the query has been corrected in part.
+    for call in condition.find_all(exp.Anonymous):
+        if function_name(call) in ("JSON_TYPE", "JSON_UNQUOTE") and id(call) not in numeric_ids:
+            yield from map(resolve_alias, call.expressions)
 
 
 def _is_same_value(one: exp.Expression, other: exp.Expression) -> bool:
@@ -119,8 +156,8 @@ def _is_same_value(one: exp.Expression, other: exp.Expression) -> bool:
 
 
 def _correct_query(values: Sequence[exp.Expression], text: str) -> str | None:
-    """Return ``text`` with ``values`` unquoted, or None if one is a column of a derived table."""
-    if not all(SOURCE_SPAN in value.meta for value in values):
+    """Return ``text`` with ``values`` unquoted, or None unless each is an extraction itself."""
+    if not all(function_name(value) == "JSON_EXTRACT" and SOURCE_SPAN in value.meta for value in values):
         return None
 
     # Replace the last value first, so that the offsets of the others remain valid.

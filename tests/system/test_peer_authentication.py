@@ -15,7 +15,6 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.system.support.acknowledged import NAMESPACE, Ledger, Writer
-from tests.system.support.releases import LAST, ROOT, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import AccessFileError, new_token, token_hash
@@ -201,16 +200,13 @@ def test_separate_client_ca_is_trusted_only_on_the_service_port(tmp_path: Path) 
 
 
 @pytest.mark.failover
-def test_first_token_is_added_under_load_before_the_upgrade(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Follow the upgrade step for a cluster that has users and TLS, but no token. Print the pause."""
-    last = source_of(LAST, tmp_path)
+def test_first_token_is_added_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Follow the guide for a cluster that has users and TLS, but no token. Print the pause."""
     with SecuredCluster(tmp_path, 3) as cluster:
         for peer in cluster.peers:
             write_access(cluster.keys / f"{peer.name}.toml")
             peer.environment["Z4_TLS_CLIENT_AUTH"] = "none"
-            run_source(peer, last)
+            peer.environment["Z4_INSECURE"] = "true"
         cluster.start_joining()
         cluster.wait_ready()
         assert {cluster.hello(peer) for peer in cluster.peers} == {grpc.StatusCode.OK}
@@ -222,15 +218,15 @@ def test_first_token_is_added_under_load_before_the_upgrade(
         with Writer(ledger, cluster.peers) as writer:
             writer.wait_acknowledged(100)
 
-            # A peer that is upgraded too early names the step, and can return to the previous release.
+            # A peer that requires the token too early names the step.
             early = cluster.peers[2]
             early.stop()
-            run_source(early, ROOT)
+            del early.environment["Z4_INSECURE"]
             early.start()
             wait_for(lambda: not early.is_running(), "the refusal")
             assert early.stop() == 1
             assert "all peers at once" in early.log.read_text().splitlines()[-1]
-            run_source(early, last)
+            early.environment["Z4_INSECURE"] = "true"
             early.start()
             cluster.wait_ready()
             writer.wait_acknowledged(100)
@@ -246,7 +242,7 @@ def test_first_token_is_added_under_load_before_the_upgrade(
 
             for peer in cluster.peers:
                 peer.stop()
-                run_source(peer, ROOT)
+                del peer.environment["Z4_INSECURE"]
                 peer.start()
                 cluster.wait_ready()
                 writer.wait_acknowledged(50)

@@ -66,7 +66,7 @@ def record(signal, task_result, **_):
     with open("signals.log", "a") as log:
         print(name, task_result.id, task_result.status, file=log)
     if name == "finished":
-        Path(f"{task_result.id}.attempts").write_text(str(task_result.attempts))
+        Path(f"{task_result.id}.counts").write_text(f"{task_result.attempts} {len(task_result.errors)}")
 
 
 for each in (signals.task_enqueued, signals.task_started, signals.task_finished):

@@ -138,7 +138,7 @@ def time_out_every_attempt():
 def check_timeouts(result):
     assert (finish(result).status, result.attempts, len(result.errors)) == ("FAILED", 2, 2)
     assert read_signals(result) == [("enqueued", "READY"), ("finished", "FAILED")]
-    assert Path(f"{result.id}.attempts").read_text() == "2"
+    assert Path(f"{result.id}.counts").read_text() == "2 2"
 
 
 def check_transactions():

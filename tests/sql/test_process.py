@@ -227,11 +227,19 @@ async def test_killed_process_is_restarted_without_affecting_the_peer(tmp_path: 
         assert len(list((tmp_path / "sql").iterdir())) == 1, "the replicas of killed processes are deleted"
 
 
-async def test_process_has_a_lower_priority_than_its_peer(tmp_path: Path) -> None:
-    """Otherwise heavy queries and floods could delay the peer's heartbeats, and cause an election."""
+async def test_only_work_that_can_run_for_long_has_a_lower_priority(tmp_path: Path) -> None:
+    """Heavy queries must not delay the peer's heartbeats, and short ones must not wait for its writes."""
+    normal = os.nice(0)
+    low = min(normal + 5, 19)
     async with sql_process(tmp_path) as (_, supervisor):
-        assert supervisor.process_id is not None
-        assert os.getpriority(os.PRIO_PROCESS, supervisor.process_id) >= min(os.nice(0) + 5, 19)
+        await run_sql(supervisor.port, "SELECT COUNT(DISTINCT HEX(id)) FROM all_tasks")
+        pid = supervisor.process_id
+        threads = [int(path.name) for path in Path(f"/proc/{pid}/task").iterdir()]
+
+        assert os.getpriority(os.PRIO_PROCESS, pid) == normal
+        assert {os.getpriority(os.PRIO_PROCESS, one) for one in list_descendants(pid)} == {low}
+        low_threads = [one for one in threads if os.getpriority(os.PRIO_PROCESS, one) == low]
+        assert len(low_threads) >= ProcessOptions.__dataclass_fields__["max_queries"].default
 
 
 async def test_process_exits_when_its_peer_closes_stdin(tmp_path: Path) -> None:

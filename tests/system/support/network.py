@@ -4,6 +4,9 @@ This module must run in a new network namespace (``unshare --net``), which holds
 it creates disappears with the process, so no cleanup is needed and the machine's network is unaffected.
 """
 
+import fcntl
+import os
+import struct
 import subprocess
 from pathlib import Path
 
@@ -11,6 +14,11 @@ from tests.system.support.peers import FaultyCluster, FaultyPeer, namespace_of
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import PeerPorts, PeerProcess
 
+SUBNET = "10.77.0"
+CLIENT = 254
+"""The last byte of the address of this process."""
+_TUNSETIFF = 0x400454CA
+_IFF_TUN_NO_PI = 0x1001
 _PORTS = PeerPorts(6355, 6356, 3306, 2112)
 _FRESH_NAMESPACE = ["unshare", "--net", "sh", "-c", 'read -r _ < "$0"; exec "$@"']
 
@@ -25,15 +33,7 @@ class NetworkPeer(FaultyPeer):
 
     @property
     def host(self) -> str:
-        return f"10.77.0.{self.number}"
-
-    @property
-    def service_address(self) -> str:
-        return f"{self.host}:{self.ports.service}"
-
-    @property
-    def peer_address(self) -> str:
-        return f"{self.host}:{self.ports.peer}"
+        return f"{SUBNET}.{self.number}"
 
     def command(self) -> list[str]:
         return [*_FRESH_NAMESPACE, str(self._gate), *super().command()]
@@ -46,21 +46,25 @@ class NetworkPeer(FaultyPeer):
         """Start the peer, connecting its namespace to the bridge before the server runs."""
         self.directory.mkdir(parents=True, exist_ok=True)
         self._gate.unlink(missing_ok=True)
-        _run("mkfifo", str(self._gate))
+        run_program("mkfifo", str(self._gate))
         super().start()
         pid = self.pid or 0
         own = namespace_of(None)
         wait_for(lambda: namespace_of(pid) not in (own, "") or None, "a namespace")
         inside = f"in{self.number}"
+        self.add_device(inside, pid)
+        enter = ["nsenter", "--target", str(pid), "--net"]
+        run_program(*enter, "ip", "address", "add", f"{self.host}/24", "dev", inside)
+        run_program(*enter, "ip", "link", "set", inside, "up")
+        run_program(*enter, "ip", "link", "set", "lo", "up")
+        self._gate.write_text("\n")
+
+    def add_device(self, name: str, pid: int) -> None:
+        """Give the namespace of the process `pid` a network device that leads to the bridge."""
         outside = f"out{self.number}"
         subprocess.run(["ip", "link", "delete", outside], capture_output=True, check=False)
-        _run("ip", "link", "add", outside, "type", "veth", "peer", "name", inside, "netns", str(pid))
-        _run("ip", "link", "set", outside, "master", "bridge", "up")
-        enter = ["nsenter", "--target", str(pid), "--net"]
-        _run(*enter, "ip", "address", "add", f"{self.host}/24", "dev", inside)
-        _run(*enter, "ip", "link", "set", inside, "up")
-        _run(*enter, "ip", "link", "set", "lo", "up")
-        self._gate.write_text("\n")
+        run_program("ip", "link", "add", outside, "type", "veth", "peer", "name", name, "netns", str(pid))
+        run_program("ip", "link", "set", outside, "master", "bridge", "up")
 
 
 class NetworkCluster(FaultyCluster):
@@ -71,10 +75,10 @@ class NetworkCluster(FaultyCluster):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, 0)
-        _run("ip", "link", "set", "lo", "up")
-        _run("ip", "link", "add", "bridge", "type", "bridge")
-        _run("ip", "address", "add", "10.77.0.254/24", "dev", "bridge")
-        _run("ip", "link", "set", "bridge", "up")
+        run_program("ip", "link", "set", "lo", "up")
+        run_program("ip", "link", "add", "bridge", "type", "bridge")
+        run_program("ip", "address", "add", f"{SUBNET}.{CLIENT}/24", "dev", "bridge")
+        run_program("ip", "link", "set", "bridge", "up")
         self.members = [NetworkPeer(f"peer{n}", n, directory / f"peer{n}") for n in (1, 2, 3)]
         self.peers: list[PeerProcess] = list(self.members)
         for peer in self.members:
@@ -83,7 +87,7 @@ class NetworkCluster(FaultyCluster):
     def cut(self, *directions: tuple[FaultyPeer, FaultyPeer]) -> None:
         """Drop the traffic of each (source, target) pair, replacing any earlier rules."""
         rules = [
-            f"add rule bridge cuts forward ip saddr {_host(source)} ip daddr {_host(target)} drop"
+            f"add rule bridge cuts forward ip saddr {source.host} ip daddr {target.host} drop"
             for source, target in directions
         ]
         lines = [
@@ -105,11 +109,13 @@ class NetworkCluster(FaultyCluster):
         self.cut()
 
 
-def _host(peer: FaultyPeer) -> str:
-    assert isinstance(peer, NetworkPeer)
-    return peer.host
+def open_tun(name: str) -> int:
+    """Create a virtual network device, and return the file descriptor that carries its IP packets."""
+    device = os.open("/dev/net/tun", os.O_RDWR)
+    fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _IFF_TUN_NO_PI))
+    return device
 
 
-def _run(*words: str) -> None:
+def run_program(*words: str) -> None:
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{' '.join(words)}: {done.stderr}"

@@ -41,7 +41,8 @@ class FaultyPeer(PeerProcess):
         """The exit code of the last process that exited on its own."""
 
     def command(self) -> list[str]:
-        return [*self.prefix, *self.program]
+        flags = ["--exit-on-stdin-close"] if self.exits_with_parent else []
+        return [*self.prefix, *self.program, *flags]
 
     def kill(self) -> None:
         """Kill the peer's whole process group with SIGKILL.

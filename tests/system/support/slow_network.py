@@ -5,9 +5,7 @@ whose handshake takes the most round trips. Clients connect through loopback, wi
 """
 
 import asyncio
-import fcntl
 import os
-import struct
 import subprocess
 import sys
 import threading
@@ -16,6 +14,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from tests.system.support.acknowledged import NAMESPACE
+from tests.system.support.network import open_tun
 from tests.system.support.peers import FaultyCluster, FaultyPeer
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
@@ -25,8 +24,6 @@ from z4sql.client import Client, Tls
 DELAY_S = 0.2
 _LOCAL = "10.78.0.1"
 _DISTANT = "10.78.0.2"
-_TUNSETIFF = 0x400454CA
-_IFF_TUN_NO_PI = 0x1001
 
 
 def start_mirror() -> None:
@@ -39,8 +36,7 @@ def start_mirror() -> None:
     Unlike a TCP proxy, this method also delays TCP handshakes. It does not need the kernel's network
     emulator, netem.
     """
-    device = os.open("/dev/net/tun", os.O_RDWR)
-    fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", b"mirror", _IFF_TUN_NO_PI))
+    device = open_tun("mirror")
     for command in ("link set lo up", f"address add {_LOCAL}/24 dev mirror", "link set mirror up"):
         subprocess.run(["ip", *command.split()], check=True)
     loop = asyncio.new_event_loop()

@@ -55,12 +55,16 @@ class PeerProcess:
         self._output: IO[bytes] | None = None
 
     @property
+    def host(self) -> str:
+        return "127.0.0.1"
+
+    @property
     def service_address(self) -> str:
-        return f"127.0.0.1:{self.ports.service}"
+        return f"{self.host}:{self.ports.service}"
 
     @property
     def peer_address(self) -> str:
-        return f"127.0.0.1:{self.ports.peer}"
+        return f"{self.host}:{self.ports.peer}"
 
     @property
     def pid(self) -> int | None:
@@ -104,8 +108,7 @@ class PeerProcess:
 
     def check_ready(self) -> str:
         """Return the reason why the peer's ``/readyz`` fails, or an empty string if the peer is ready."""
-        host, _, _ = self.service_address.rpartition(":")
-        url = f"http://{host}:{self.ports.metrics}/readyz"
+        url = f"http://{self.host}:{self.ports.metrics}/readyz"
         try:
             with _DIRECT_OPENER.open(url, timeout=_PROBE_TIMEOUT_S):
                 return ""
@@ -262,7 +265,7 @@ class LocalCluster:
             ClusterFailed: If the peer exits or `timeout_s` seconds pass.
         """
         deadline = time.monotonic() + timeout_s
-        while not is_serving_sql(peer.ports.sql):
+        while not is_serving_sql(peer.ports.sql, peer.host):
             self._check(peer, deadline, "its SQL port is not responding")
             time.sleep(0.02)
 
@@ -274,10 +277,10 @@ class LocalCluster:
             raise ClusterFailed(f"{peer.name}: {problem}: see {peer.log}")
 
 
-def is_serving_sql(port: int) -> bool:
-    """Return True if a local MySQL port accepts a connection and sends its handshake."""
+def is_serving_sql(port: int, host: str = "127.0.0.1") -> bool:
+    """Return True if a MySQL port accepts a connection and sends its handshake."""
     try:
-        with socket.create_connection(("127.0.0.1", port), timeout=1.0) as connection:
+        with socket.create_connection((host, port), timeout=1.0) as connection:
             # The four bytes of the header are followed by the protocol version, or by 0xFF for an error.
             return connection.recv(5)[4:] == b"\x0a"
     except OSError:

@@ -14,21 +14,25 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import grpc
 import uvloop
 
 from benchmarks.support import etcd, http2
 from benchmarks.support.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
 from benchmarks.support.cluster import (
+    DISTANT,
+    ONE_QUERIED,
+    SECURED,
     Configuration,
     add_comparison_arguments,
     list_configurations,
     start_cluster,
 )
 from benchmarks.support.load import Measurement, run_closed_loop
+from benchmarks.support.network import leave_host_network
 from benchmarks.support.one_client import run_one_client
 from benchmarks.support.processes import CpuMeter
 from benchmarks.support.report import Report, describe_latencies, print_environment, rotate
+from benchmarks.support.security import list_credentials, open_channel
 from benchmarks.support.workload import UNIQUE_ID, build_tasks, encode_value, repeat_with_fresh_ids, split
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -126,11 +130,12 @@ async def _run_load(
         )
     if load.batch_size == 1:
         return await http2.run_unary_load(address, path, requests, callers=load.callers, seconds=seconds)
-    async with grpc.aio.insecure_channel(address) as channel:
+    async with open_channel(address) as channel:
         method = channel.unary_unary(path)
+        credentials = list_credentials()
 
         async def call() -> int:
-            await method(next(requests), timeout=30)
+            await method(next(requests), timeout=30, metadata=credentials)
             return load.batch_size
 
         return await run_closed_loop(call, callers=load.callers, seconds=seconds)
@@ -155,7 +160,9 @@ def _record(report: Report, load: Load, system: str, result: Measurement, cpu_us
 
 
 def _measure_z4(report: Report, system: Configuration, loads: list[Load], seconds: float) -> None:
-    with start_cluster(system.queried, system.release) as cluster:
+    with start_cluster(
+        system.queried, system.release, is_secured=system.is_secured, is_distant=system.is_distant
+    ) as cluster:
         for load in loads:
             with cluster.run_dashboards() if system.has_dashboard else nullcontext():
                 if load is REAL_CLIENT:
@@ -206,7 +213,20 @@ def main() -> None:
     )
     add_comparison_arguments(parser)
     parser.add_argument("--flood", action="store_true", help="measure only one caller during a flood")
+    parser.add_argument("--secured", action="store_true", help="add z4 with TLS, users and a peer token")
+    parser.add_argument(
+        "--distant",
+        action="store_true",
+        help="add z4 with a network namespace for each peer and a round trip of 1 ms (needs iproute2)",
+    )
     options = parser.parse_args()
+    variants = []
+    if options.secured:
+        variants.append(SECURED)
+    if options.distant:
+        variants.append(DISTANT)
+        leave_host_network()
+
     if options.flood:
         with start_cluster() as cluster:
             caller, flood = uvloop.run(create_during_flood(cluster.address, options.seconds))
@@ -220,12 +240,13 @@ def main() -> None:
     if not loads:
         parser.error(f"--load: no load matches; the loads are: {'; '.join(load.name for load in LOADS)}")
     report = Report()
-    runs = [partial(_measure_z4, report, system) for system in list_configurations(options)]
+    runs = [partial(_measure_z4, report, system) for system in list_configurations(options) + variants]
     if has_etcd:
         runs.insert(0, partial(_measure_etcd, report))
     for run in rotate(runs, options.passes):
         run(loads, options.seconds)
-    report.print_summary("etcd", *(release.name for release in options.releases))
+    pairs = [(variant.name, ONE_QUERIED.name) for variant in variants]
+    report.print_summary("etcd", *(release.name for release in options.releases), pairs=pairs)
     report.save(options.json)
 
 

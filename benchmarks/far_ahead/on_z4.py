@@ -14,6 +14,7 @@ import pymysql
 
 from benchmarks.far_ahead.ledger import KEY_PREFIX, MODULUS, Summary, Task
 from benchmarks.far_ahead.system import SearchFailed, Server
+from benchmarks.support.security import connect_sql
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, NewTask
@@ -150,7 +151,7 @@ class Z4:
         self._disconnect()
         peer = self._find_peer(self.searched)
         await asyncio.to_thread(self._cluster.wait_sql, peer)
-        self._connection = await asyncio.to_thread(_connect, peer)
+        self._connection = await asyncio.to_thread(connect_sql, peer, autocommit=True)
 
     async def find_customer(self, customer: str) -> int:
         # A run with an earlier release imports that release's own statement.
@@ -213,12 +214,9 @@ def _to_datetime(time_ms: int) -> datetime:
     return datetime.fromtimestamp(time_ms / 1_000, UTC)
 
 
-def _connect(peer: PeerProcess) -> pymysql.Connection[Any]:
-    return pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4", autocommit=True)
-
-
 def _query_linearizably(peer: PeerProcess, statement: str) -> Sequence[Sequence[Any]]:
-    with _connect(peer) as connection:
+    with connect_sql(peer) as connection:
+        # An earlier release has another default.
         _query(connection, "SET SESSION z4_consistency = 'linearizable'")
         return _query(connection, statement)
 

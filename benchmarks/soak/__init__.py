@@ -12,5 +12,7 @@ and partitioned, one fault at a time. The run fails in these cases:
   hides a leak of memory or files, so one peer and one worker are never killed.
 - A process exits unexpectedly, or a kind of operation or fault has never happened.
 
+Each peer has its own network namespace, TLS, users and a peer token. That needs iproute2 and nftables.
+
 The output directory receives the logs, every attempt of a task, and every sample of the resource use.
 """

@@ -12,7 +12,7 @@ import tempfile
 import time
 import traceback
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing
 from datetime import timedelta
 from itertools import count
@@ -28,9 +28,10 @@ from benchmarks.soak.ledger import SoakLedger
 from benchmarks.soak.load import Queries, Writes
 from benchmarks.soak.tasks import RETENTION, Attempt, send_message
 from benchmarks.soak.usage import Usage
+from benchmarks.support.network import BridgedCluster, leave_host_network
 from benchmarks.support.processes import list_children
+from benchmarks.support.security import secure
 from tests.job_failures import find_job_failures
-from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AsyncClient
 from z4sql.runtime.budget import MAX_DEFAULT_BUDGET_BYTES
 from z4sql.sizes import parse_size
@@ -66,7 +67,7 @@ class Soak:
     """The load, the faults and the checks of one run."""
 
     def __init__(
-        self, cluster: LocalCluster, client: AsyncClient, workers: Workers, options: argparse.Namespace
+        self, cluster: BridgedCluster, client: AsyncClient, workers: Workers, options: argparse.Namespace
     ) -> None:
         self._peers, self._client, self._workers, self._options = cluster.peers, client, workers, options
         self._started_s = time.monotonic()
@@ -216,7 +217,7 @@ def _find_first_error(error: BaseException) -> BaseException:
     return _find_first_error(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 
-async def _run(cluster: LocalCluster, options: argparse.Namespace) -> list[str]:
+async def _run(cluster: BridgedCluster, options: argparse.Namespace) -> list[str]:
     """Run the soak until it ends or finds a violation, print the report, and return the problems."""
     os.environ["Z4_ENDPOINT"] = ",".join(peer.service_address for peer in cluster.peers)
     async with run_cluster(cluster) as system, AsyncClient() as client:
@@ -233,7 +234,7 @@ async def _run(cluster: LocalCluster, options: argparse.Namespace) -> list[str]:
     return problems
 
 
-def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
+def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=soak.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -257,7 +258,7 @@ def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--memory-budget", type=parse_size, help="Z4_MEMORY_BUDGET of the peers (default: not set)")
     add("--max-memory", type=parse_size, help="limit for all processes of a peer (default: the budget)")
     add("--output", type=Path, help="new directory for the samples and logs (default: a temporary directory)")
-    options = parser.parse_args(arguments)
+    options = parser.parse_args()
     if options.duration > _MAX_DURATION:
         parser.error(f"--duration: must be at most {_MAX_DURATION}")
     if options.tasks < _MIN_TASKS:
@@ -268,15 +269,16 @@ def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     return options
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    options = _parse_options(arguments)
+def main() -> int:
+    leave_host_network()
+    options = _parse_options()
     print(f"--seed {options.seed}, writing samples and logs to {options.output}", flush=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    cluster = LocalCluster(options.output, free_ports(3))
+    cluster = BridgedCluster(options.output)
     for peer in cluster.peers:
-        peer.environment["Z4_FAULT_INJECTION"] = "true"
         peer.environment["Z4_MEMORY_BUDGET"] = str(options.memory_budget or "")
-    problems = asyncio.run(_run(cluster, options)) + find_job_failures(cluster.peers)
+    with secure(cluster.peers, options.output / "security"):
+        problems = asyncio.run(_run(cluster, options)) + find_job_failures(cluster.peers)
     print("\n".join(f"FAILED: {problem}" for problem in problems) or "passed")
     if not problems:
         for peer in cluster.peers:

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,9 @@ from typing import Final
 from benchmarks.far_ahead.ledger import CheckFailed, read_clock_ms
 from benchmarks.soak import tasks
 from benchmarks.soak.ledger import SoakLedger
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess
+from benchmarks.support.network import BridgedCluster
+from tests.system.support.peers import FaultyPeer
+from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import AsyncClient, Z4Error
 
 PATIENCE_S: Final = 180.0
@@ -62,7 +64,7 @@ class Faults:
     """
 
     def __init__(
-        self, cluster: LocalCluster, client: AsyncClient, workers: Workers, ledger: SoakLedger, seed: int
+        self, cluster: BridgedCluster, client: AsyncClient, workers: Workers, ledger: SoakLedger, seed: int
     ) -> None:
         self._cluster, self._client, self._workers, self._ledger = cluster, client, workers, ledger
         self._random = random.Random(seed)
@@ -111,24 +113,24 @@ class Faults:
 
     @asynccontextmanager
     async def _kill_peer(self, *, is_leader: bool) -> AsyncIterator[None]:
-        peer = await self._choose_peer(self._cluster.peers[1:], is_leader)
+        peer = await self._choose_peer(self._cluster.members[1:], is_leader)
         peer.kill()
         yield
         peer.start()
 
     @asynccontextmanager
     async def _pause_peer(self, *, is_leader: bool) -> AsyncIterator[None]:
-        peer = await self._choose_peer(self._cluster.peers, is_leader)
+        peer = await self._choose_peer(self._cluster.members, is_leader)
         assert peer.pid is not None
         with _pause(peer.pid):
             yield
 
     @asynccontextmanager
     async def _partition_peer(self, *, is_leader: bool) -> AsyncIterator[None]:
-        peer = await self._choose_peer(self._cluster.peers, is_leader)
-        await _run_z4t(peer, "fault", "drop", peer.name)
+        peer = await self._choose_peer(self._cluster.members, is_leader)
+        self._cluster.part(peer, self._cluster.others(peer))
         yield
-        await _run_z4t(peer, "fault", "clear", peer.name)
+        self._cluster.heal()
 
     @asynccontextmanager
     async def _replace_worker(self, number: signal.Signals) -> AsyncIterator[None]:
@@ -148,13 +150,10 @@ class Faults:
 
     @asynccontextmanager
     async def _partition_clients(self) -> AsyncIterator[None]:
-        """Make every peer reject its clients, because workers reach the leader through any peer."""
-        peers = self._cluster.peers
-        await asyncio.gather(*(_run_z4t(peer, "fault", "grpc", "off", peer.name) for peer in peers))
-        yield
-        await asyncio.gather(*(_run_z4t(peer, "fault", "clear", peer.name) for peer in peers))
+        with self._cluster.cut_off_clients():
+            yield
 
-    async def _choose_peer(self, candidates: list[PeerProcess], is_leader: bool) -> PeerProcess:
+    async def _choose_peer(self, candidates: Sequence[FaultyPeer], is_leader: bool) -> FaultyPeer:
         """Return a random candidate, after moving the leadership to it or away from it if necessary."""
         peer = self._random.choice(candidates)
         other = self._random.choice([one for one in self._cluster.peers if one is not peer])

@@ -27,6 +27,7 @@ from benchmarks.far_ahead.ledger import (
 from benchmarks.soak.faults import PATIENCE_S
 from benchmarks.soak.ledger import SoakLedger
 from benchmarks.soak.tasks import build_report, send_digest, send_message, to_datetime, to_ms
+from benchmarks.support.security import connect_sql
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import AsyncClient, NotFound, PreconditionFailed, Z4Error
 
@@ -281,19 +282,8 @@ class Queries:
             print(f"a query failed on {peer.name}: {error}", flush=True)
 
 
-def _connect(peer: PeerProcess) -> pymysql.Connection[pymysql.cursors.Cursor]:
-    return pymysql.connect(
-        host="127.0.0.1",
-        port=peer.ports.sql,
-        user="root",
-        database="z4",
-        read_timeout=_SQL_TIMEOUT_S,
-        init_command="SET SESSION z4_consistency = 'linearizable'",
-    )
-
-
 def _query(peer: PeerProcess, statement: str) -> Rows:
-    with _connect(peer) as connection:
+    with connect_sql(peer, read_timeout=_SQL_TIMEOUT_S) as connection:
         cursor = connection.cursor()
         cursor.execute(statement)
         return cursor.fetchall()
@@ -302,7 +292,7 @@ def _query(peer: PeerProcess, statement: str) -> Rows:
 def _run_until_stopped(peer: PeerProcess, stop: str) -> None:
     """Run the careless query until ``stop`` ends it, and raise any other error that it gets."""
     hint = f"/*+ MAX_EXECUTION_TIME({_CARELESS_MS}) */" if stop == "timeout" else ""
-    with _connect(peer) as connection, ThreadPoolExecutor(1) as thread:
+    with connect_sql(peer, read_timeout=_SQL_TIMEOUT_S) as connection, ThreadPoolExecutor(1) as thread:
         running = thread.submit(connection.cursor().execute, _CARELESS_QUERY.format(hint=hint))
 
         # A KILL has no effect if it arrives before the query.

@@ -13,6 +13,7 @@ from typing import Protocol, cast
 
 from benchmarks.support import http2
 from benchmarks.support.load import Measurement
+from benchmarks.support.security import create_tls_context, list_credentials
 
 _CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 
@@ -29,8 +30,9 @@ class HttpCaller(asyncio.Protocol):
     """An HTTP/1.1 connection that sends the headers of the Python client."""
 
     def __init__(self, address: str, path: str) -> None:
+        credentials = "".join(f"{name}: {value}\r\n" for name, value in list_credentials())
         self._head = (
-            f"POST {path} HTTP/1.1\r\nhost: {address}\r\ncontent-length: %d\r\n"
+            f"POST {path} HTTP/1.1\r\nhost: {address}\r\n{credentials}content-length: %d\r\n"
             "content-type: application/proto\r\nsec-z4-client: python\r\nconnect-timeout-ms: 30000\r\n\r\n"
         ).encode()
         self._received = b""
@@ -40,7 +42,9 @@ class HttpCaller(asyncio.Protocol):
     async def connect(cls, address: str, path: str) -> Caller:
         host, port = address.rsplit(":", 1)
         loop = asyncio.get_running_loop()
-        _, caller = await loop.create_connection(lambda: cls(address, path), host, int(port))
+        _, caller = await loop.create_connection(
+            lambda: cls(address, path), host, int(port), ssl=create_tls_context("http/1.1")
+        )
         return caller
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -5,15 +5,15 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-import pymysql
-
+from benchmarks.support.network import DistantCluster, measure_round_trip_ms
 from benchmarks.support.processes import CpuMeter, list_children
 from benchmarks.support.releases import CURRENT, Release, add_release_argument
+from benchmarks.support.security import connect_sql, secure
+from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 
 
@@ -26,17 +26,23 @@ class Configuration:
         queried: The number of peers that receive one SQL query before each load.
         has_dashboard: Whether those peers also receive a dashboard's queries throughout each load.
         release: The code of the peers and the client.
+        is_secured: Whether the peers have TLS, users and a peer token.
+        is_distant: Whether the peers form a `DistantCluster`.
     """
 
     name: str
     queried: int = 1
     release: Release = CURRENT
     has_dashboard: bool = False
+    is_secured: bool = False
+    is_distant: bool = False
 
 
 ONE_QUERIED = Configuration("z4, one peer queried")
 ALL_QUERIED = Configuration("z4, all peers queried", queried=3)
 DASHBOARDS = Configuration("z4, dashboards on all", queried=3, has_dashboard=True)
+SECURED = Configuration("z4, secured", is_secured=True)
+DISTANT = Configuration("z4, 1 ms apart", is_distant=True)
 _LAST_HOUR = "FROM tasks WHERE namespace LIKE '%' AND deliver_at > NOW() - INTERVAL 1 HOUR"
 _PANELS = (
     f"SELECT namespace, state, COUNT(*) {_LAST_HOUR} GROUP BY 1, 2",
@@ -68,7 +74,8 @@ class BenchmarkCluster:
         cpu: The meter for those processes.
     """
 
-    def __init__(self, peers: list[PeerProcess], queried: int) -> None:
+    def __init__(self, local: LocalCluster, queried: int) -> None:
+        peers = local.peers
         self.address = peers[0].service_address
         self._queried = peers[-queried:]
         self.pids: dict[str, int] = {}
@@ -76,11 +83,13 @@ class BenchmarkCluster:
             assert peer.pid is not None
             self.pids[name] = peer.pid
             self.pids |= {f"{name} SQL": child for child in list_children(peer.pid)}
+        if isinstance(local, DistantCluster):
+            self.pids["switch"] = local.switch.pid
         self.cpu = CpuMeter(self.pids)
 
     def count_tasks(self, namespace: str) -> int:
         """Count the tasks of a namespace on every queried peer, and check that the peers agree."""
-        (count,) = {_count_tasks(peer.ports.sql, namespace) for peer in self._queried}
+        (count,) = {_count_tasks(peer, namespace) for peer in self._queried}
         return count
 
     @contextmanager
@@ -89,7 +98,7 @@ class BenchmarkCluster:
         stopped = threading.Event()
 
         def refresh(peer: PeerProcess) -> None:
-            with _connect(peer.ports.sql) as connection, connection.cursor() as cursor:
+            with connect_sql(peer) as connection, connection.cursor() as cursor:
                 while True:
                     for panel in _PANELS:
                         cursor.execute(panel)
@@ -107,37 +116,57 @@ class BenchmarkCluster:
 
 @contextmanager
 def start_cluster(
-    queried: int = 1, release: Release = CURRENT, *, size: int = 3
+    queried: int = 1,
+    release: Release = CURRENT,
+    *,
+    size: int = 3,
+    is_secured: bool = False,
+    is_distant: bool = False,
 ) -> Iterator[BenchmarkCluster]:
     """Run `size` peers with SQL enabled in a temporary directory.
 
     The last `queried` peers have their default settings, and receive one query. The SQL replicas of the
     others become idle after one second instead of ten minutes, so that the benchmark sees their steady state.
     """
-    with (
-        tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
-        LocalCluster(Path(directory), free_ports(size)) as local,
-    ):
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="z4-bench-")))
+        local = DistantCluster(directory) if is_distant else LocalCluster(directory, free_ports(size))
+        stack.enter_context(local)
+        if is_secured:
+            stack.enter_context(secure(local.peers, directory))
+
         for peer in local.peers[:-queried]:
             peer.environment["Z4_SQL_IDLE_AFTER"] = "1"
         for peer in local.peers:
             peer.environment |= release.environment
             peer.exits_with_parent = True
-        with redirect_stdout(None):
-            local.form()
-        cluster = BenchmarkCluster(local.peers, queried)
+        _form(local)
+
+        cluster = BenchmarkCluster(local, queried)
         # The first query loads the SQL engine, which is not part of any measurement.
         cluster.count_tasks("none")
         cluster.cpu.wait_until_idle()
+        if is_distant:
+            print(f"The round trip takes {measure_round_trip_ms(local.peers[0]):.2f} ms")
         yield cluster
 
 
-def _connect(port: int) -> pymysql.Connection[Any]:
-    return pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4", connect_timeout=60)
+def _form(local: LocalCluster) -> None:
+    """Start the peers, and make the first one the leader."""
+    local.start_joining()
+    local.wait_ready()
+    for peer in local.peers:
+        local.wait_sql(peer)
+
+    first = local.peers[0]
+    with redirect_stdout(None):
+        exit_code = z4t.main(["-t", first.service_address, "leader", "move", first.name])
+    assert exit_code == 0
 
 
-def _count_tasks(port: int, namespace: str) -> int:
-    with _connect(port) as connection, connection.cursor() as cursor:
+def _count_tasks(peer: PeerProcess, namespace: str) -> int:
+    with connect_sql(peer) as connection, connection.cursor() as cursor:
+        # An earlier release has another default.
         cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute(
             "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '1970-01-01'", (namespace,)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import cast
 
 from benchmarks.support.load import Measurement
+from benchmarks.support.security import create_tls_context, list_credentials
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
@@ -50,6 +51,7 @@ def encode_headers(path: str) -> bytes:
         (b":authority", b"localhost"),
         (b"te", b"trailers"),
         (b"content-type", b"application/grpc"),
+        *((name.encode(), value.encode()) for name, value in list_credentials()),
     )
     return b"".join(_encode_literal(name, value) for name, value in fields)
 
@@ -169,7 +171,9 @@ async def connect(
     """Open a connection to ``HOST:PORT``. See `Connection` for the callbacks."""
     host, port = address.rsplit(":", 1)
     loop = asyncio.get_running_loop()
-    _, connection = await loop.create_connection(lambda: Connection(on_end, on_data), host, int(port))
+    _, connection = await loop.create_connection(
+        lambda: Connection(on_end, on_data), host, int(port), ssl=create_tls_context("h2")
+    )
     return connection
 
 

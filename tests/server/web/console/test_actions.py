@@ -164,7 +164,7 @@ def test_search_counts_later_tasks_links_to_other_spellings_and_keeps_checked_ro
 
     open_view(page, f"#/tasks/found/{moved}")
     expect(page.locator("main")).to_contain_text("Rescheduled to 2090-01-02 03:04:05 by admin: asked")
-    expect(section(page, "Other changes")).to_contain_text("→ 2090-01-02 03:04:05")
+    expect(page.locator("main")).to_contain_text("Before that")
 
 
 @pytest.mark.expensive

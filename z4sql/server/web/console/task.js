@@ -51,10 +51,10 @@ import {
 
 const LATEST = Date.UTC(9999, 11, 31);
 const TASK_QUERY = `SELECT task_name, arguments, ${TASK_COLUMNS}\nFROM tasks WHERE namespace = ? AND id = ?`;
-// The changes that can affect a task but that its events omit, such as a former due time. An outage has no namespace.
+// The changes that can affect a task but are not among its events. An outage belongs to no namespace.
 // With separate conditions, the server reads only these kinds, and no other namespace.
 const OTHER_CHANGES = [
-  "namespace = ? AND kind IN ('skipped', 'replaced', 'rescheduled') AND task_id = ?",
+  "namespace = ? AND kind IN ('skipped', 'replaced') AND task_id = ?",
   "namespace = ? AND kind IN ('paused', 'resumed', 'limit_changed', 'settings_changed', 'overdue', 'caught_up') AND at BETWEEN ? AND ?",
   "kind = 'outage' AND at BETWEEN ? AND ?",
 ];

@@ -18,7 +18,7 @@ import pytest
 from tests.api_errors import raises_api_error
 from tests.clusters import sql_peer  # noqa: F401
 from tests.sql_queries import query_replica
-from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import BatchResult, Client, InvalidArgument, NewTask, UniqueKeyHeld
@@ -656,8 +656,8 @@ def test_task_wait_prints_results_and_reports_failures(client: Client, run: Run)
     ]
     code, _, err = run("task", "wait", "left", dead)
     assert code == 1 and "dead: no ink" in err
-    code, _, err = run("task", "wait", "left", open_, "--timeout", "100ms")
-    assert code == 4 and "timed out after 0.1 s" in err
+    code, _, err = run("task", "wait", "left", open_, "--timeout", f"{EXPIRING_TIMEOUT_S}s")
+    assert code == 4 and f"timed out after {EXPIRING_TIMEOUT_S} s" in err
     assert "größer" in run("task", "get", "left", first)[1]
 
 

@@ -76,4 +76,7 @@ def connect_sql(peer: PeerProcess, **options: Any) -> pymysql.Connection[Any]:
     """Connect to the SQL port of `peer`. `options` are those of PyMySQL."""
     if _CA_FILE in os.environ:
         options |= {"password": os.environ[_TOKEN], "ssl_ca": os.environ[_CA_FILE], "ssl_verify_cert": True}
-    return pymysql.connect(host=peer.host, port=peer.ports.sql, user="root", database="z4", **options)
+
+    # `peer` may be that of an earlier release, which has no attribute for the host.
+    host, _, _ = peer.service_address.rpartition(":")
+    return pymysql.connect(host=host, port=peer.ports.sql, user="root", database="z4", **options)

@@ -10,7 +10,7 @@ from benchmarks.support.report import Report
 
 
 def load_results(benchmark: str) -> Report:
-    """Return the published samples of a benchmark, which is named like its module."""
+    """Return the published samples of a benchmark, which is named like its module or its subject."""
     report = Report()
     report.load(Path(__file__).with_name(f"{benchmark}.json"))
     return report

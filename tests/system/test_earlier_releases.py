@@ -7,11 +7,10 @@ from importlib import resources
 
 import pytest
 
-from tests.cli.runner import run_cli
 from tests.system.support.backups import restored
 from tests.system.support.clocked_server import ERRORS, ERRORS_FILE
 from tests.system.support.peers import FaultyCluster
-from tests.system.support.releases import ROOT, run_source, source_of, versions_of
+from tests.system.support.releases import ROOT, run_command, run_source, source_of, versions_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client
 from z4sql.versions import NEWEST, RELEASES
@@ -82,14 +81,15 @@ def test_directory_and_backup_of_an_earlier_release_open_whole(tmp_path, release
     due = datetime.now(UTC) + 90 * DAY
     with FaultyCluster(tmp_path / "original", 1) as original, FaultyCluster(tmp_path / "copy", 1) as copy:
         (peer,) = original.members
-        run_source(peer, source_of(release, tmp_path))
+        source = source_of(release, tmp_path)
+        run_source(peer, source)
         original.form()
         with connect(original) as client:
             store_everything(client, due)
             reminder_id = create_reminder(client, due)
             stored = read_everything(client)
         assert [len(stored[name]) for name in ("tasks", "schedules", "quotas", "keys")] == [7, 2, 1, 3]
-        run_cli("z4t", "-t", peer.service_address, "backup", backup).check_returncode()
+        run_command(source, "z4t", "-t", peer.service_address, "backup", backup)
 
         # The new release must also replay the log of the old one.
         peer.kill()

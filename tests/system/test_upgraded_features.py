@@ -379,10 +379,13 @@ def read_state(cluster: FaultyCluster) -> dict[str, object]:
     state: dict[str, object] = {}
     with Client(addresses_of(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         for name in NAMESPACES:
-            state[f"tasks of {name}"] = normalize(
-                (client.get(name, task.id) for task in client.list(name)), offset
-            )
+            # 0.12.0 reports neither the size of a waiting callback's batch, nor since when that task is due.
+            tasks = (replace(client.get(name, task.id), after_batch_size=0) for task in client.list(name))
+            state[f"tasks of {name}"] = normalize(tasks, offset)
             settings = client.namespaces.get(name)
+            if name == "batches":
+                settings = replace(settings, due_since=None)
+
             # Only the tasks of a schedule are due at a wall-clock time.
             if settings.due_since and name != "skipping":
                 settings = replace(settings, due_since=settings.due_since - offset)

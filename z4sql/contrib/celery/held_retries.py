@@ -87,7 +87,7 @@ def _is_canceled(cluster: Cluster, retry: pb.CreateTaskRequest) -> bool:
         return False
 
     try:
-        sender = cluster.get_task(retry.namespace, retry.metadata["parent_id"])
+        sender = cluster.get_task(retry.namespace, retry.metadata.get("parent_id", ""))
     except AccessDenied, InvalidArgument, NotFound:
         return False
     return sender.state == "canceled" and needs_result(sender)

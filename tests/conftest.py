@@ -409,7 +409,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     for reason, count in Counter(map(skip_reason, skipped)).most_common():
         terminalreporter.write_line(f"{count:5} {reason}")
 
-    needing_root = [report for report in skipped if "root" in report.keywords]
+    # The report of a module that was skipped as a whole has no keywords.
+    tests = [report for report in skipped if isinstance(report, pytest.TestReport)]
+    needing_root = [report for report in tests if "root" in report.keywords]
     if needing_root and os.geteuid() == 0:
         terminalreporter.section("tests for root that did not run though this is root", red=True)
         for report in needing_root:

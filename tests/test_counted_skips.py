@@ -29,11 +29,16 @@ def test_summary_counts_skips_by_reason_and_lists_skipped_root_tests(
 ) -> None:
     pytester.makeini("[pytest]\nmarkers = root\nasyncio_default_fixture_loop_scope = function")
     pytester.makeconftest(CONFTEST.read_text())
-    pytester.makepyfile(SKIPPING)
+    pytester.makepyfile(SKIPPING, test_whole_module="import pytest\npytest.importorskip('no_such_module')")
     monkeypatch.setattr(os, "geteuid", lambda: user)
     result = pytester.runpytest_inprocess()
     result.stdout.re_match_lines(
-        [r"=+ 4 skipped, by reason =+", r" +3 strace is not installed", r" +1 no shell"]
+        [
+            r"=+ 5 skipped, by reason =+",
+            r" +3 strace is not installed",
+            r" +1 could not import",
+            r" +1 no shell",
+        ]
     )
     named = [line for line in result.outlines if "test_for_root[" in line and "strace" in line]
     assert len(named) == (3 if user == 0 else 0)

@@ -103,7 +103,7 @@ SUBJECTS = (
 """The folders whose scenarios and further seeds run only after a change. Those of the others always run."""
 _PREVIOUS_RELEASE = list(COMMITS.values())[-1]
 
-_SEED = 50_000
+_SEED = 60_000
 """The first seed of the search before the freeze. The checks repeat the start of that search."""
 _RESUME = "-p tests.journal --journal=$TEST_JOURNAL"
 """The options with which an interrupted step omits the tests that it has finished."""

@@ -152,6 +152,27 @@ def test_sleep_neither_hides_a_failure_nor_counts_as_lateness() -> None:
         assert all(point["p99_ms"] < 3_600_000 for point in content["lateness"])
 
 
+def test_lateness_includes_the_deliveries_of_a_backlog_that_is_older_than_the_charts() -> None:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
+        client = cluster.client
+        for _ in range(3):
+            client.create("mail")
+        for hours in (1, 8):
+            cluster.clock.advance(timedelta(hours=hours))
+            with client.consume("mail", limit=1) as deliveries:
+                for delivery in deliveries:
+                    delivery.ack()
+        client.create("mail")
+
+        def fetch_complete() -> Any:
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=HANG_TIMEOUT_S) as response:  # noqa: S310
+                content = json.load(response)
+            return content["is_complete"] and content
+
+        content = wait_for(fetch_complete, "the charts")
+        assert [point["p99_ms"] // 3_600_000 for point in content["lateness"]] == [9]
+
+
 def test_error_dates_from_its_first_failure_and_not_from_a_due_time_or_a_retry() -> None:
     with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
         client = cluster.client

@@ -5,9 +5,11 @@ from contextlib import ExitStack, suppress
 import httpx
 import pymysql
 import pytest
+from playwright.sync_api import expect, sync_playwright
 
 from tests.cli.runner import run_cli
 from tests.server.diagnostics.scenarios import find_text, read_scenarios
+from tests.server.web.console.browser import launch, needs_chromium, rows
 from tests.sql_queries import query, wait_for_first_replica
 from tests.system.support.stalls import stalled, start_cluster
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
@@ -49,11 +51,24 @@ def find_views_without(peer, summary, problem):
         "console's problems": problem in str(console["problems"]),
         "z4t": summary in status.stdout and problem in status.stdout and status.returncode == bool(problem),
         "console's sidebar": summary.startswith(console["availability"]),
-        **{view: problem in rows for view, rows in in_sql.items()},
+        **{view: problem in text for view, text in in_sql.items()},
     }
     return [view for view in is_right if not is_right[view]]
 
 
+def check_in_browser(peer, leader, victim):
+    """Check that the console of `peer` does not offer `victim` as the leader, and says if it has none."""
+    with sync_playwright() as playwright, launch(playwright) as browser:
+        page = browser.new_page()
+        page.goto(f"http://{peer.service_address}/#/cluster")
+        expect(page.locator("main .live")).to_contain_text("Live," if peer is leader else "Without a leader")
+
+        row = rows(page).filter(has=page.locator(".peer b", has_text=victim.name))
+        expect(row.get_by_role("button", name="Drain", exact=True)).to_be_visible()
+        expect(row.get_by_role("button", name="Make leader")).to_have_count(0)
+
+
+@needs_chromium
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=[scenario.title for scenario in SCENARIOS])
 def test_all_views_show_one_verdict(cluster, scenario):
     cluster.revive()
@@ -81,3 +96,4 @@ def test_all_views_show_one_verdict(cluster, scenario):
         peer = {"ask leader": leader, "ask victim": victim}[asked]
         problem = facts["problem"].replace("victim", victim.name)
         wait_for(lambda: not find_views_without(peer, facts["summary"], problem), "the verdict")
+        check_in_browser(peer, leader, victim)

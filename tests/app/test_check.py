@@ -70,6 +70,18 @@ def test_each_cause_is_counted_and_nothing_is_changed(cluster, run_check):
     assert client.namespaces.get("billing.renew", linearizable=True).max_attempts != 7
 
 
+def test_misspelled_application_is_not_reported_as_compatible(cluster, run_check):
+    cluster.client.create("store.greet")
+    app = App("stroe", cluster.address)
+
+    @app.task
+    def greet() -> None:
+        raise AssertionError
+
+    code, lines = run_check(app)
+    assert code == 0 and lines[0].startswith("Nothing was checked") and "stroe.*" in lines[0]
+
+
 def test_encrypted_tasks_are_decrypted_and_their_errors_concealed(cluster, run_check):
     def reject(card):
         raise KeyError(card)

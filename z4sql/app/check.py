@@ -16,6 +16,7 @@ from z4sql.patterns import is_pattern, matches_pattern
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import compute_fingerprint
 from z4sql.proto.rpcs import Rpc
+from z4sql.times import format_count
 
 _UNFINISHED: Final = ("scheduled", "leased")
 _TIMEOUT_S: Final = 30.0
@@ -57,6 +58,7 @@ def check_app(app: App, only: Sequence[str] = ()) -> bool:
         client.namespaces.get(app.scope)
 
     checked = 0
+    has_namespaces = False
     is_compatible = True
     for namespace in client.namespaces.list(page_size=1_000, linearizable=True):
         name = namespace.name
@@ -64,6 +66,7 @@ def check_app(app: App, only: Sequence[str] = ()) -> bool:
         if not matches_pattern(name, app.scope) or is_pattern(name) or (invoker and name not in served):
             continue
 
+        has_namespaces = True
         count, problems = run_blocking(_check_tasks(client, name, invoker))
         checked += count
         if invoker is None:
@@ -72,10 +75,15 @@ def check_app(app: App, only: Sequence[str] = ()) -> bool:
         for problem in problems:
             is_compatible = False
             error = problem.error if problem.error.isprintable() else repr(problem.error)
-            print(f"{name}: {_count(problem.count, problem.noun)}, such as {problem.example}: {error}")
+            print(f"{name}: {format_count(problem.count, problem.noun)}, such as {problem.example}: {error}")
+
+    # This is no failure, because the first deploy of an application precedes its namespaces.
+    if not has_namespaces:
+        print(f"Nothing was checked, because the cluster has no namespace of {app.scope} for this worker.")
+        return True
 
     verdict = "This code can decode all of them" if is_compatible else "This code cannot run the work above"
-    print(f"Checked {_count(checked, 'unfinished task')} of {app.scope}. {verdict}.")
+    print(f"Checked {format_count(checked, 'unfinished task')} of {app.scope}. {verdict}.")
     print("Changed steps cannot be checked, because only running a function shows its steps.")
     return is_compatible
 
@@ -117,7 +125,3 @@ def _find_schedules(client: Client, namespace: str) -> list[_Problem]:
     if first is None:
         return []
     return [_Problem("schedule", _NO_FUNCTION, repr(first), 1 + sum(1 for _ in names))]
-
-
-def _count(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

@@ -118,6 +118,26 @@ def test_invalid_or_escaping_condition_changes_nothing(client):
     assert list_states(client, "fence.a") == list_states(client, "outside") == ["scheduled"]
 
 
+def test_amount_in_a_json_string_is_never_selected_as_greater_than_a_number(client):
+    for amount in (b'"3.50"', b'"900.00"', b"3", b"900"):
+        create(client, "amounts", payload=b'{"amount": %s}' % amount)
+
+    for comparison in (
+        "{} > 400",
+        "400 <= ({})",
+        "{} NOT BETWEEN 0 AND 400",
+        "{} <> 3",
+        "{} NOT IN (3, 3.5)",
+    ):
+        result = run("task cancel", "amounts", comparison.format("payload_json->'$.amount'"), "--yes")
+        assert result.returncode == 2 and "->>" in result.stderr, comparison
+    assert list_states(client, "amounts") == ["scheduled"] * 4
+
+    assert run("task cancel", "amounts", "payload_json->'$.amount' = 3", "--yes").returncode == 0
+    assert run("task cancel", "amounts", "payload_json->>'$.amount' > 400", "--yes").returncode == 0
+    assert list_states(client, "amounts") == ["scheduled", "canceled", "canceled", "canceled"]
+
+
 def test_only_the_named_namespaces_are_selected(client):
     names = ["a_%\\'.x", "a_%\\'.x ", "A_%\\'.x", "ab%\\'.x", "a_b\\'.x", "a_%'.x"]
     ids = [create(client, name)[0] for name in names]
@@ -241,7 +261,9 @@ def test_group_flag_says_that_it_means_fingerprint(client):
 
 def test_errors_speak_of_the_condition_and_not_of_its_query(client):
     create(client, "advice")
-    assert "without LIMIT" in run("task list", "advice", "TRUE LIMIT 1").stderr
+    assert "without WHERE, LIMIT" in run("task list", "advice", "TRUE LIMIT 1").stderr
+    assert "= 'a''. It must" in run("task list", "advice", "id == 'a'").stderr
+    assert "LIMIT 0" not in run("task list", "advice", "id =").stderr
 
     result = run("task list", "advice", "JSON_EXTRACT(metadata, '$.user') = 7")
     assert result.stderr.endswith("Suggested condition: metadata->>'$.user' = 7\n")

@@ -20,9 +20,12 @@ _QUERY_TIMEOUT_S: Final = 600.0
 """The default time to wait for a query. The peer's statement timeout is usually shorter."""
 _RETRY_INTERVAL_S: Final = 0.2
 _ID_LENGTH: Final = 26
-_SYNTAX_ERROR: Final = 1064
+_SYNTAX_ERROR: Final = re.compile(
+    r"error in your SQL syntax.*? near '(.*?)\s?(?:LIMIT 0)?' at line", re.DOTALL
+)
+"""Matches error 1064, and the part of the condition from which it is invalid."""
 _SUGGESTED_QUERY: Final = re.compile(
-    r"Suggested query: (?:EXPLAIN )?SELECT 1 FROM all_tasks WHERE (.*)\sLIMIT 0$", re.DOTALL
+    r"Suggested query: (?:EXPLAIN FORMAT=JSON )?SELECT 1 FROM all_tasks WHERE (.*)\sLIMIT 0$", re.DOTALL
 )
 """Matches the peer's correction of the query that checks a condition."""
 
@@ -77,7 +80,11 @@ def select_tasks(options: argparse.Namespace, pattern: str, wanted: Sequence[str
         )
 
     # A text such as `1) OR (1` would leave its parentheses. It is a syntax error here, where it has none.
-    _query(options, f"EXPLAIN SELECT 1 FROM all_tasks WHERE {condition}\nLIMIT 0")  # noqa: S608
+    explained = _query(options, f"EXPLAIN FORMAT=JSON SELECT 1 FROM all_tasks WHERE {condition}\nLIMIT 0")  # noqa: S608
+    ((plan,),) = explained["rows"]
+    for step in json.loads(plan)["query_block"]["steps"]:
+        if step["step"] == "caution":
+            raise CommandError(f"--where: {step['detail']}", USAGE)
 
     like = re.sub(r"[\\%_]", r"\\\g<0>", pattern.removesuffix(WILDCARD))
     if is_pattern(pattern):
@@ -127,8 +134,12 @@ def _query(options: argparse.Namespace, query: str, *params: str) -> dict[str, A
         # SQLSTATE class 42 covers syntax errors and unknown names.
         code = USAGE if result.get("state", "").startswith("42") else FAILED
         message = _SUGGESTED_QUERY.sub(r"Suggested condition: \1", result["message"])
-        if result.get("code") == _SYNTAX_ERROR:
-            message = f"the condition must be one expression, without LIMIT or ORDER BY. {message}"
+        if syntax_error := _SYNTAX_ERROR.search(message):
+            place = f"near '{syntax_error[1]}'" if syntax_error[1] else "at its end"
+            message = (
+                f"the condition has a syntax error {place}. It must be one SQL expression, without WHERE, "
+                "LIMIT or ORDER BY"
+            )
         raise CommandError(f"--where: {message}", code)
     return result
 

@@ -2,7 +2,7 @@
 
 Metadata values are JSON strings, and MySQL orders every JSON string after every number. Such a comparison
 therefore has the same result for all tasks that have the key. A warning is no remedy, because `mysql` does
-not show its text.
+not show its text. A payload can have strings as well as numbers, so there EXPLAIN only points out the risk.
 """
 
 from collections.abc import Iterator, Sequence
@@ -29,12 +29,18 @@ from z4sql.sql.planner.mistakes import is_metadata, resolve_column
 from z4sql.sql.planner.unbounded import MAX_MESSAGE_BYTES
 
 _COMPARING: Final[tuple[type[exp.Expression], ...]] = (*COMPARISONS, exp.In, exp.Between, exp.Case)
+_EQUALITIES: Final = (exp.EQ, exp.NullSafeEQ, exp.In, exp.Case)
 _NUMBER_KINDS: Final = frozenset({Kind.INT, Kind.UINT, Kind.DECIMAL, Kind.DOUBLE})
 _PASSING_FUNCTIONS: Final = frozenset({"ANY_VALUE", "COALESCE", "IFNULL", "MAX", "MIN"})
 """The functions whose result is a value of their first argument, which keeps its quotes."""
 _PROBLEM: Final = (
     "Cannot compare {value} with a number: metadata values are JSON strings, which never equal a number and "
     "are greater than every number. Extract the value with ->>"
+)
+
+_CAUTION: Final = (
+    '{value} is compared with a number, but a JSON string such as "3.50" never equals a number and is '
+    "greater than every number. Extract the value with ->>"
 )
 
 
@@ -70,6 +76,17 @@ def reject_metadata_numbers(query: exp.Expression, text: str, types: Types) -> N
         # Without the cast, MAX would compare strings.
         message = f"{problem}, as in CAST(metadata->>'$.KEY' AS DOUBLE)"
     raise MistypedComparison(message, corrected)
+
+
+def find_risky_comparisons(query: exp.Expression, types: Types) -> Iterator[str]:
+    """Yield a sentence for each comparison of extracted JSON with a number that every string may satisfy."""
+    for operand, others in _find_comparisons(query):
+        if function_name(operand) != "JSON_EXTRACT" or not _has_number(others, types):
+            continue
+
+        is_equality = isinstance(operand.find_ancestor(*_COMPARING), _EQUALITIES)
+        if not is_equality or operand.find_ancestor(exp.Not):
+            yield _CAUTION.format(value=truncate_for_message(operand.sql("mysql")))
 
 
 def _find_comparisons(tree: exp.Expr) -> Iterator[tuple[exp.Expression, list[exp.Expression]]]:

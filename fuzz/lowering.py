@@ -21,7 +21,8 @@ with atheris.instrument_imports(include=["z4sql.mysql.binder", "z4sql.sql.planne
     from z4sql.mysql.context import StatementContext
     from z4sql.mysql.errors import SqlError
     from z4sql.mysql.lowering.statement import lower
-    from z4sql.mysql.parser.grammar import parse
+    from z4sql.mysql.parser.grammar import parse_query
+    from z4sql.mysql.parser.tokens import Verb, classify_statement, read_statement
     from z4sql.sql.catalog.catalog import Z4Catalog
     from z4sql.sql.executor.task_lowering import TaskLowering
     from z4sql.sql.planner.evaluator import EngineNeeded
@@ -37,13 +38,17 @@ def run_input(data: bytes) -> None:
     """Execute a generated query or lower a mutated statement, depending on the first byte."""
     if data[:1] and data[0] & 4:
         text = Grammar(Choices(data[1:])).statement()
-        with Budget():
+        with Budget(text):
             check_not_internal(_loop.run_until_complete(_live.run(text)), text)
         return
     try:
         text = generate_sql(data)
+        statement = read_statement(text)
+        # The front end passes only queries to the parser.
+        if classify_statement(statement) is not Verb.QUERY:
+            return
         context = StatementContext(NOW_US)
-        bound = bind(parse(text), _catalog, context.database)
+        bound = bind(parse_query(statement), _catalog, context.database)
     except SqlError, RecursionError:
         return
     with suppress(SqlError, RecursionError, EngineNeeded):

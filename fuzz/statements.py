@@ -20,9 +20,9 @@ _loop = asyncio.new_event_loop()
 
 
 async def _run(text: str) -> None:
-    with Budget():
+    with Budget(text):
         check_not_internal(await _live.run(text), text)
-    with Budget():
+    with Budget(text):
         # The session must remain usable after the statement.
         check_not_internal(await _live.run("PREPARE p FROM 'SELECT 1'", text, *_AFTER[:2]), text)
         check_not_internal(await _live.run(f"PREPARE p FROM {_quote(text)}", _AFTER[2]), text)

@@ -657,7 +657,7 @@ def test_task_wait_prints_results_and_reports_failures(client: Client, run: Run)
     code, _, err = run("task", "wait", "left", dead)
     assert code == 1 and "dead: no ink" in err
     code, _, err = run("task", "wait", "left", open_, "--timeout", f"{EXPIRING_TIMEOUT_S}s")
-    assert code == 4 and f"timed out after {EXPIRING_TIMEOUT_S} s" in err
+    assert code == 4 and f"timed out after {EXPIRING_TIMEOUT_S:.1f} s" in err
     assert "größer" in run("task", "get", "left", first)[1]
 
 

@@ -131,6 +131,8 @@ def test_amount_in_a_json_string_is_never_selected_as_greater_than_a_number(clie
     ):
         result = run("task cancel", "amounts", comparison.format("payload_json->'$.amount'"), "--yes")
         assert result.returncode == 2 and "->>" in result.stderr, comparison
+    for condition in ("payload_json > 400", "result_json > 400", "(payload_json->'$.amount' = 3) IS FALSE"):
+        assert run("task cancel", "amounts", condition, "--yes").returncode == 2, condition
     assert list_states(client, "amounts") == ["scheduled"] * 4
 
     assert run("task cancel", "amounts", "payload_json->'$.amount' = 3", "--yes").returncode == 0

@@ -79,13 +79,13 @@ def reject_metadata_numbers(query: exp.Expression, text: str, types: Types) -> N
 
 
 def find_risky_comparisons(query: exp.Expression, types: Types) -> Iterator[str]:
-    """Yield a sentence for each comparison of extracted JSON with a number that every string may satisfy."""
+    """Yield a sentence for each comparison of a JSON value with a number that every string may satisfy."""
     for operand, others in _find_comparisons(query):
-        if function_name(operand) != "JSON_EXTRACT" or not _has_number(others, types):
+        if not _has_kind(operand, frozenset({Kind.JSON}), types) or not _has_number(others, types):
             continue
 
         is_equality = isinstance(operand.find_ancestor(*_COMPARING), _EQUALITIES)
-        if not is_equality or operand.find_ancestor(exp.Not):
+        if not is_equality or operand.find_ancestor(exp.Not, exp.Is):
             yield _CAUTION.format(value=truncate_for_message(operand.sql("mysql")))
 
 
